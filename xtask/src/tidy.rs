@@ -205,6 +205,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-reason",
             "pintle-fencing",
             "pintle-rest",
+            "pintle-scheduler",
             "pintle-kube-codec",
             "pintle-kube-types",
         ],

@@ -23,6 +23,7 @@ mod catalog;
 mod cluster_policy;
 mod connection;
 mod container;
+mod definition;
 mod deletion;
 mod dependencies;
 mod devices;
@@ -60,6 +61,7 @@ mod sandbox;
 mod scheduling;
 mod server;
 mod service;
+mod service_fields;
 mod settings;
 mod snapshot;
 mod storage;
@@ -74,11 +76,18 @@ mod workload;
 
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::resource::v1::ResourceClaim;
+use k8s_openapi::api::scheduling::v1beta1::PodGroup;
+use k8s_openapi::api::{
+    apps::v1 as apps, batch::v1 as batch, core::v1 as core, networking::v1 as networking,
+};
+use pintle_kube_types::access::prelude::*;
 use pintle_rest::{Api, ApiError, Target};
 
 pub use self::answer::{Answer, Cause, Code, Link, NotChecked, Severity, Step, Verdict};
 pub use self::connection::{Connection, Destination, InvalidDestination, Observation, connection};
-use self::document::Document;
+use self::document::{Document, Subject as _};
 use self::inquiry::Inquiry;
 pub use self::report::{Report, RootCause};
 pub use self::survey::survey;
@@ -87,7 +96,7 @@ pub use self::verdicts::{Judgment, verdicts};
 /// Explains the state of an object at the time `now`. Fails only if that object cannot be read.
 pub async fn why(api: &dyn Api, target: &Target, now: Timestamp) -> Result<Answer, ApiError> {
     let object = api.object(&target.path()).await?;
-    let document = Document::new(&target.resource, &object)?;
+    let document = Document::new(&target.resource, object);
     let mut inquiry = Inquiry::new(api, now).inspecting();
     let mut finding = explain(&mut inquiry, &document).await;
     advice::review(&mut inquiry, &mut finding.causes).await;
@@ -121,34 +130,8 @@ fn explain<'a>(inquiry: &'a mut Inquiry<'_>, object: &'a Document) -> BoxFuture<
         if !inquiry.enter(object) {
             return Finding::new("", None);
         }
-        let mut finding = match (&*object.resource.group, object.kind()) {
-            ("", "Pod") => pod::explain(inquiry, object).await,
-            _ if object.is_deleted() => deletion::explain(inquiry, object).await,
-            ("", "Service") => service::explain(inquiry, object).await,
-            ("", "Node") => node::explain(inquiry, object).await,
-            ("", "PersistentVolumeClaim") => storage::claim(inquiry, object).await,
-            ("", "PersistentVolume") => storage::volume(inquiry, object).await,
-            ("snapshot.storage.k8s.io", "VolumeSnapshot") => snapshot::explain(inquiry, object),
-            ("apps", "Deployment") => workload::deployment(inquiry, object).await,
-            ("apps", "ReplicaSet") | ("", "ReplicationController") => {
-                workload::replica_set(inquiry, object).await
-            }
-            ("apps", "StatefulSet") => workload::stateful_set(inquiry, object).await,
-            ("apps", "DaemonSet") => workload::daemon_set(inquiry, object).await,
-            ("batch", "Job") => job::job(inquiry, object).await,
-            ("batch", "CronJob") => job::cron_job(inquiry, object).await,
-            ("networking.k8s.io", "Ingress") => ingress::explain(inquiry, object).await,
-            ("networking.k8s.io", "NetworkPolicy") => isolation::policy(inquiry, object).await,
-            ("policy.networking.k8s.io", "ClusterNetworkPolicy") => {
-                cluster_policy::explain(inquiry, object).await
-            }
-            ("policy", "PodDisruptionBudget") => budget::explain(inquiry, object).await,
-            ("resource.k8s.io", "ResourceClaim") => devices::claim(inquiry, object).await,
-            ("scheduling.k8s.io", "PodGroup") => scheduling::pod_group(inquiry, object).await,
-            ("scheduling.pintle.io", "Queue") => scheduling::queue(object),
-            ("config.pintle.io", "BGPNeighbor") => announcement::neighbor(inquiry, object),
-            _ => generic::explain(inquiry, object).await,
-        };
+        let finding = by_kind(inquiry, object).await;
+        let mut finding = finding.unwrap_or_else(|| Finding::new("it cannot be decoded", None));
         let ignored = foreign::ignored(inquiry, object).await;
         if let Some(cause) = ignored.iter().find(|it| it.severity == Severity::Problem) {
             finding.summary.clone_from(&cause.summary);
@@ -157,6 +140,51 @@ fn explain<'a>(inquiry: &'a mut Inquiry<'_>, object: &'a Document) -> BoxFuture<
         inquiry.leave();
         finding.causes = under(&object.link(), finding.causes);
         finding
+    })
+}
+
+/// Calls the function of an object's kind. `None` if the object cannot be decoded, which is recorded as not checked.
+async fn by_kind(inquiry: &mut Inquiry<'_>, document: &Document) -> Option<Finding> {
+    macro_rules! typed {
+        ($type:ty, $explain:path) => {{
+            // Boxed, so that each level of the recursion holds only the kind that it explains.
+            let object = Box::new(inquiry.decode::<$type>(&document.object)?);
+            Box::pin($explain(inquiry, &*object)).await
+        }};
+    }
+    Some(match (&*document.resource.group, document.kind()) {
+        ("", "Pod") => typed!(core::Pod, pod::explain),
+        _ if document.is_deleting() => deletion::explain(inquiry, document).await,
+        ("", "Service") => typed!(core::Service, service::explain),
+        ("", "Node") => typed!(core::Node, node::explain),
+        ("", "PersistentVolumeClaim") => typed!(core::PersistentVolumeClaim, storage::claim),
+        ("", "PersistentVolume") => typed!(core::PersistentVolume, storage::volume),
+        ("", "ReplicationController") => {
+            typed!(
+                core::ReplicationController,
+                workload::replication_controller
+            )
+        }
+        ("apps", "Deployment") => typed!(apps::Deployment, workload::deployment),
+        ("apps", "ReplicaSet") => typed!(apps::ReplicaSet, workload::replica_set),
+        ("apps", "StatefulSet") => typed!(apps::StatefulSet, workload::stateful_set),
+        ("apps", "DaemonSet") => typed!(apps::DaemonSet, workload::daemon_set),
+        ("batch", "Job") => typed!(batch::Job, job::job),
+        ("batch", "CronJob") => typed!(batch::CronJob, job::cron_job),
+        ("networking.k8s.io", "Ingress") => typed!(networking::Ingress, ingress::explain),
+        ("networking.k8s.io", "NetworkPolicy") => {
+            typed!(networking::NetworkPolicy, isolation::policy)
+        }
+        ("policy", "PodDisruptionBudget") => typed!(PodDisruptionBudget, budget::explain),
+        ("resource.k8s.io", "ResourceClaim") => typed!(ResourceClaim, devices::claim),
+        ("scheduling.k8s.io", "PodGroup") => typed!(PodGroup, scheduling::pod_group),
+        ("snapshot.storage.k8s.io", "VolumeSnapshot") => snapshot::explain(inquiry, document)?,
+        ("policy.networking.k8s.io", "ClusterNetworkPolicy") => {
+            cluster_policy::explain(inquiry, document).await?
+        }
+        ("scheduling.pintle.io", "Queue") => scheduling::queue(inquiry, document)?,
+        ("config.pintle.io", "BGPNeighbor") => announcement::neighbor(inquiry, document)?,
+        _ => generic::explain(inquiry, document).await?,
     })
 }
 

@@ -2,76 +2,92 @@
 
 use std::collections::BTreeSet;
 
-use pintle_kube_types::lookup::{items, text};
+use k8s_openapi::api::admissionregistration::v1::{
+    MutatingAdmissionPolicyBinding, MutatingWebhookConfiguration, ValidatingAdmissionPolicyBinding,
+    ValidatingWebhookConfiguration, WebhookClientConfig,
+};
+use k8s_openapi::api::core::v1::{Event, ResourceQuota, Service};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::access::prelude::*;
 use pintle_rest::Resource;
 use pintle_util::sort::CollectTree as _;
-use serde_json::{Value, json};
 
-use super::document::Document;
+use super::definition::Definition;
+use super::document::{Document, Subject};
 use super::inquiry::{Inquiry, Need};
 use super::{Cause, Code, has_problem, ingress, refusal, service};
 
 /// Seconds that an installation may take to inject a CA bundle.
 const INSTALL_TIMEOUT: i64 = 60;
 
-pub(super) async fn webhooks(inquiry: &mut Inquiry<'_>, configuration: &Document) -> Vec<Cause> {
+pub(super) async fn validating(
+    inquiry: &mut Inquiry<'_>,
+    configuration: &ValidatingWebhookConfiguration,
+) -> Vec<Cause> {
     let mut causes = Vec::new();
-    for hook in items(&configuration["webhooks"]) {
-        let name = format!("webhook {}", text(&hook["name"]));
-        let outcome = if hook["failurePolicy"] == "Ignore" {
-            "skips the webhook"
-        } else {
-            "refuses the request"
-        };
-        causes.extend(
-            server(
-                inquiry,
-                configuration,
-                &name,
-                &hook["clientConfig"],
-                outcome,
-            )
-            .await,
-        );
+    for hook in configuration.webhooks.or_zero() {
+        let name = format!("webhook {}", hook.name);
+        let policy = hook.failure_policy.or_zero();
+        causes.extend(server(inquiry, configuration, &name, &hook.client_config, policy).await);
     }
     causes
 }
 
-pub(super) async fn conversion(inquiry: &mut Inquiry<'_>, definition: &Document) -> Vec<Cause> {
-    let client = &definition["spec"]["conversion"]["webhook"]["clientConfig"];
-    if client.is_null() || items(&definition["spec"]["versions"]).len() < 2 {
-        return Vec::new();
+pub(super) async fn mutating(
+    inquiry: &mut Inquiry<'_>,
+    configuration: &MutatingWebhookConfiguration,
+) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    for hook in configuration.webhooks.or_zero() {
+        let name = format!("webhook {}", hook.name);
+        let policy = hook.failure_policy.or_zero();
+        causes.extend(server(inquiry, configuration, &name, &hook.client_config, policy).await);
     }
-    let name = format!("the conversion webhook of {}", definition.name());
-    server(inquiry, definition, &name, client, "refuses the request").await
+    causes
 }
 
-/// The causes in a webhook's `clientConfig`. `outcome` is what the API does when a call fails.
+pub(super) async fn conversion(
+    inquiry: &mut Inquiry<'_>,
+    object: &Document,
+    definition: &Definition,
+) -> Vec<Cause> {
+    let Some(client) = definition.webhook() else {
+        return Vec::new();
+    };
+    let name = format!("the conversion webhook of {}", object.name());
+    server(inquiry, object, &name, client, "Fail").await
+}
+
+/// The causes in a webhook's `clientConfig`.
 async fn server(
     inquiry: &mut Inquiry<'_>,
-    owner: &Document,
+    owner: &dyn Subject,
     webhook: &str,
-    client: &Value,
-    outcome: &str,
+    client: &WebhookClientConfig,
+    failure_policy: &str,
 ) -> Vec<Cause> {
-    let backend = &client["service"];
-    if backend.is_null() {
+    let Some(backend) = &client.service else {
         inquiry.skip(
             &format!("whether {webhook} responds"),
             "it has a URL, not a Service",
             Need::Detail,
         );
         return Vec::new();
-    }
-    let (namespace, name) = (text(&backend["namespace"]), text(&backend["name"]));
+    };
+    let namespace = &backend.namespace;
+    let name = &backend.name;
     let mut causes = service::backend(inquiry, namespace, name, Need::Verdict).await;
     let service = inquiry
-        .get(&Resource::SERVICE, namespace, name, Need::Verdict)
+        .get::<Service>(namespace, name, Need::Verdict)
         .await
         .found();
-    let port = json!({"number": backend["port"].as_i64().unwrap_or(443)});
+    let port = IntOrString::Int(backend.port.unwrap_or(443));
     causes.extend(service.and_then(|it| ingress::missing_port(owner, &it, &port)));
     if has_problem(&causes) {
+        let outcome = match failure_policy {
+            "Ignore" => "skips the webhook",
+            _ => "refuses the request",
+        };
         let summary = format!(
             "the Service of {webhook} has a problem, and when a call fails the API {outcome}"
         );
@@ -80,7 +96,11 @@ async fn server(
             "Only if its server is permanently gone, remove the webhook",
             owner.kubectl("edit", &[]),
         ));
-    } else if text(&client["caBundle"]).is_empty() {
+    } else if client
+        .ca_bundle
+        .as_ref()
+        .is_none_or(|bundle| bundle.0.is_empty())
+    {
         let summary = format!("{webhook} has no caBundle with which to verify its Service");
         let cause = Cause::new(
             Code::WebhookUnreachable,
@@ -94,31 +114,34 @@ async fn server(
     causes
 }
 
-/// An admission policy that no binding names.
-pub(super) async fn unbound(inquiry: &mut Inquiry<'_>, policy: &Document) -> Option<Cause> {
-    let kind = format!("{}Binding", policy.kind());
-    let resource = Resource {
-        plural: format!("{}s", kind.to_lowercase()).into(),
-        kind: kind.into(),
-        ..policy.resource.clone()
-    };
-    let bindings = inquiry.all(&resource, "", Need::Detail).await?;
-    if bindings
-        .iter()
-        .any(|it| it["spec"]["policyName"] == policy.name())
-    {
-        return None;
-    }
+/// A ValidatingAdmissionPolicy that no binding names.
+pub(super) async fn validating_policy(
+    inquiry: &mut Inquiry<'_>,
+    policy: &Document,
+) -> Option<Cause> {
+    let bindings: Vec<ValidatingAdmissionPolicyBinding> = inquiry.all("", Need::Detail).await?;
+    let mut names = bindings.iter().map(|binding| &binding.spec.policy_name);
+    (!names.any(|name| name == policy.name())).then(|| unbound(policy))
+}
+
+/// A MutatingAdmissionPolicy that no binding names.
+pub(super) async fn mutating_policy(inquiry: &mut Inquiry<'_>, policy: &Document) -> Option<Cause> {
+    let bindings: Vec<MutatingAdmissionPolicyBinding> = inquiry.all("", Need::Detail).await?;
+    let mut specs = bindings.iter().filter_map(|binding| binding.spec.as_ref());
+    (!specs.any(|spec| spec.policy_name.or_zero() == policy.name())).then(|| unbound(policy))
+}
+
+fn unbound(policy: &Document) -> Cause {
     let summary = format!(
         "no binding names policy {}, so it applies to no request",
         policy.name()
     );
-    let cause = Cause::note(Code::NoEffect, summary);
-    Some(cause.advise(format!("Create a {} with that policyName", resource.kind)))
+    let advice = format!("Create a {}Binding with that policyName", policy.kind());
+    Cause::note(Code::NoEffect, summary).advise(advice)
 }
 
 /// What a quota refuses now, and which of its resources are used up.
-pub(super) async fn quota(inquiry: &mut Inquiry<'_>, quota: &Document) -> Vec<Cause> {
+pub(super) async fn quota(inquiry: &mut Inquiry<'_>, quota: &ResourceQuota) -> Vec<Cause> {
     let mut causes = Vec::new();
     // A survey reaches the quota from each workload.
     if !inquiry.is_survey() {
@@ -139,7 +162,7 @@ pub(super) async fn quota(inquiry: &mut Inquiry<'_>, quota: &Document) -> Vec<Ca
 }
 
 /// The workloads with an Event that names the quota.
-async fn refused_workloads(inquiry: &mut Inquiry<'_>, quota: &Document) -> Vec<Document> {
+async fn refused_workloads(inquiry: &mut Inquiry<'_>, quota: &ResourceQuota) -> Vec<Document> {
     let namespace = quota.namespace();
     let path = Resource::EVENT
         .collection(namespace)
@@ -149,9 +172,11 @@ async fn refused_workloads(inquiry: &mut Inquiry<'_>, quota: &Document) -> Vec<D
         .await
         .unwrap_or_default();
     let named: BTreeSet<[String; 2]> = (events.iter())
-        .filter_map(|it| inquiry.decode(&Resource::EVENT, it))
-        .filter(|event| refusal::quota_name(text(&event["message"])) == Some(quota.name()))
-        .map(|event| ["kind", "name"].map(|it| text(&event["involvedObject"][it]).to_owned()))
+        .filter_map(|it| inquiry.decode::<Event>(it))
+        .filter(|event| refusal::quota_name(event.message.or_zero()) == Some(quota.name()))
+        .map(|event| {
+            [event.involved_object.kind, event.involved_object.name].map(Option::unwrap_or_default)
+        })
         .collect_tree();
     let mut workloads = Vec::new();
     for [kind, name] in named {
@@ -159,7 +184,7 @@ async fn refused_workloads(inquiry: &mut Inquiry<'_>, quota: &Document) -> Vec<D
         if let Some(resource) = resource {
             workloads.extend(
                 inquiry
-                    .get(&resource, namespace, &name, Need::Verdict)
+                    .get_any(&resource, namespace, &name, Need::Verdict)
                     .await
                     .found(),
             );

@@ -1,13 +1,12 @@
 //! What the advised steps would destroy or strand. Every cause passes [`review`] before it is shown.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
-use pintle_kube_codec::Codec as _;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::{self, Action, State, Volume, assess};
-use pintle_kube_types::lookup::text;
 use pintle_rest::Resource;
 
 use super::Cause;
-use super::document::Document;
+use super::document::Subject;
 use super::inquiry::{Inquiry, Lookup, Need};
 
 /// What a step does to pods or data. Namespaced objects are given by namespace and name.
@@ -35,7 +34,7 @@ impl Change {
         }
     }
 
-    pub(super) fn delete_claim(claim: &Document) -> Self {
+    pub(super) fn delete_claim(claim: &dyn Subject) -> Self {
         Self::DeleteClaim(claim.namespace().into(), claim.name().into())
     }
 }
@@ -67,16 +66,13 @@ async fn losses(inquiry: &mut Inquiry<'_>, change: &Change) -> Option<Vec<String
             assess(&state, Action::DeleteClaim(&format!("{namespace}/{name}")))
         }
         Change::DeletePod(namespace, name) => {
-            let pod = match inquiry
-                .get(&Resource::POD, namespace, name, Need::Detail)
-                .await
-            {
+            let pod = match inquiry.get::<Pod>(namespace, name, Need::Detail).await {
                 Lookup::Missing => return Some(Vec::new()),
                 other => other.found()?,
             };
             // Volumes are left out, because a replacement may run on the same node.
             state.pods.extend(facts_of(&pod));
-            assess(&state, Action::Evict(text(&pod["spec"]["nodeName"])))
+            assess(&state, Action::Evict(pod.node_name()))
         }
         Change::DeleteNode(node) => {
             let path = Resource::POD.collection("").field("spec.nodeName", node);
@@ -85,9 +81,10 @@ async fn losses(inquiry: &mut Inquiry<'_>, change: &Change) -> Option<Vec<String
                 .await?
                 .iter()
             {
-                state
-                    .pods
-                    .extend(impact::Pod::of(&pod.decode::<Pod>().ok()?, node));
+                state.pods.extend(impact::Pod::of(
+                    &inquiry.decode_for::<Pod>(pod, Need::Detail)?,
+                    node,
+                ));
             }
             state.volumes = volumes(inquiry).await?;
             assess(&state, Action::Evict(node))
@@ -102,19 +99,11 @@ async fn losses(inquiry: &mut Inquiry<'_>, change: &Change) -> Option<Vec<String
 }
 
 /// `None` for a pod that has ended.
-pub(super) fn facts_of(pod: &Document) -> Option<impact::Pod> {
-    impact::Pod::of(
-        &Pod::from_json_value(&pod.json).ok()?,
-        text(&pod["spec"]["nodeName"]),
-    )
+pub(super) fn facts_of(pod: &Pod) -> Option<impact::Pod> {
+    impact::Pod::of(pod, pod.node_name())
 }
 
 pub(super) async fn volumes(inquiry: &mut Inquiry<'_>) -> Option<Vec<Volume>> {
-    let resource = Resource::PERSISTENT_VOLUME;
-    let all = inquiry
-        .list(&resource, &resource.collection(""), Need::Detail)
-        .await?;
-    all.iter()
-        .map(|it| Some(Volume::of(&it.decode::<PersistentVolume>().ok()?)))
-        .collect()
+    let all = inquiry.all::<PersistentVolume>("", Need::Detail).await?;
+    Some(all.iter().map(Volume::of).collect())
 }

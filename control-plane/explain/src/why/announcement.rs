@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Node, Service};
-use pintle_kube_codec::Codec as _;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::announce::{Announcer, EXCLUDED};
 use pintle_kube_types::bgp::{self, Neighbor, RouteKind, covers};
-use pintle_kube_types::cluster_config::{self as config, GROUP, Spec, VERSION};
+use pintle_kube_types::cluster_config::{self as config, GROUP, VERSION};
 use pintle_kube_types::load_balancer::PROXY;
-use pintle_kube_types::lookup::{items, text};
 use pintle_rest::Resource;
-use serde_json::Value;
+use serde::Deserialize;
 
-use super::document::Document;
+use super::document::{AnySpec, Document};
 use super::inquiry::{Inquiry, Need};
+use super::service_fields::{ServiceFields as _, ready_in};
 use super::words::{kubectl, some};
-use super::{Cause, Code, Finding};
+use super::{Cause, Code, Finding, balancer, service};
 
 const NEIGHBOR: Resource = Resource::new(GROUP, VERSION, bgp::PLURAL, bgp::KIND, false);
 pub(super) const CONFIG: Resource =
@@ -25,14 +25,44 @@ pub(super) const CONFIG: Resource =
 const TIMEOUT: i64 = 15;
 const MAX_FACTS: usize = 5;
 
-pub(super) fn neighbor(inquiry: &Inquiry<'_>, neighbor: &Document) -> Finding {
-    let status = &neighbor["status"];
-    let [established, nodes] = ["established", "nodes"].map(|it| status[it].as_u64().unwrap_or(0));
+/// What a BGPNeighbor says of its sessions.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Sessions {
+    spec: Router,
+    status: Status,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Router {
+    address: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    established: u64,
+    nodes: u64,
+    failures: Vec<Failure>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Failure {
+    node: String,
+    message: String,
+}
+
+pub(super) fn neighbor(inquiry: &mut Inquiry<'_>, neighbor: &Document) -> Option<Finding> {
+    let Sessions { spec, status } = inquiry.parse(neighbor)?;
+    let Status {
+        established,
+        nodes,
+        failures,
+    } = status;
     let summary = format!("{established} of {nodes} sessions are established");
-    let (failures, severity) = (
-        items(&status["failures"]),
-        inquiry.overdue(neighbor.created(), TIMEOUT),
-    );
+    let severity = inquiry.overdue(neighbor.created(), TIMEOUT);
     let cause = if nodes == 0 {
         Cause::new(
             Code::SelectorMatchesNothing,
@@ -44,36 +74,33 @@ pub(super) fn neighbor(inquiry: &Inquiry<'_>, neighbor: &Document) -> Finding {
             kubectl(&["get", "nodes"], "", &["--show-labels"]),
         )
     } else if failures.is_empty() {
-        return Finding::new(summary, None);
+        return Some(Finding::new(summary, None));
     } else {
-        let summary = format!(
-            "not every node announces its routes to {}",
-            text(&neighbor["spec"]["address"])
-        );
+        let summary = format!("not every node announces its routes to {}", spec.address);
         Cause::new(Code::NotAnnounced, severity, summary)
             .facts(
                 failures
                     .iter()
-                    .map(|it| format!("node {}: {}", text(&it["node"]), text(&it["message"]))),
+                    .map(|failure| format!("node {}: {}", failure.node, failure.message)),
             )
             .advise("Compare the spec with the router's configuration and log")
     };
-    Finding::new(summary, [cause])
+    Some(Finding::new(summary, [cause]))
 }
 
 /// The causes in a Service that has a ready endpoint.
-pub(super) async fn of_service(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<Cause> {
+pub(super) async fn of_service(inquiry: &mut Inquiry<'_>, service: &Service) -> Vec<Cause> {
     let mut causes = Vec::new();
-    if service["spec"]["type"] != "LoadBalancer" {
+    if service.type_() != "LoadBalancer" {
         return causes;
     }
-    let announcer = Service::from_json_value(&service.json).map_or_default(|it| Announcer::of(&it));
-    if service["spec"]["loadBalancerClass"].is_string() && announcer == Announcer::default() {
+    let announcer = Announcer::of(service);
+    if service.spec.or_zero().load_balancer_class.is_some() && announcer == Announcer::default() {
         return causes;
     }
-    for ingress in items(&service["status"]["loadBalancer"]["ingress"]) {
-        if ingress["ipMode"] != PROXY
-            && let Ok(address) = text(&ingress["ip"]).parse()
+    for ingress in service.ingress() {
+        if ingress.ip_mode.or_zero() != PROXY
+            && let Ok(address) = ingress.ip.or_zero().parse()
         {
             causes.extend(of_address(inquiry, service, &announcer, address).await);
         }
@@ -83,7 +110,7 @@ pub(super) async fn of_service(inquiry: &mut Inquiry<'_>, service: &Document) ->
 
 async fn of_address(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
+    service: &Service,
     announcer: &Announcer,
     address: IpAddr,
 ) -> Option<Cause> {
@@ -136,49 +163,33 @@ async fn of_address(
 
 /// The neighbors with their names; `None` if they are unknown.
 async fn all_neighbors(inquiry: &mut Inquiry<'_>) -> Option<Vec<(String, Neighbor)>> {
-    let list = match inquiry.body(&NEIGHBOR.collection("")).await {
-        // The server predates BGP.
-        Err(error) if error.is_not_found() => Value::Null,
-        result => Value::from_json(&inquiry.checked(bgp::PLURAL, result, Need::Detail)?).ok()?,
-    };
-    if items(&list["items"]).is_empty() {
+    let documents = inquiry.all_any(&NEIGHBOR, "", Need::Detail).await?;
+    if documents.is_empty() {
         return Some(Vec::new());
     }
-    let settings = Spec::from_json(
-        &inquiry
-            .get(&CONFIG, "", config::NAME, Need::Detail)
-            .await
-            .found()?["spec"],
-    );
-    let all = items(&list["items"]).iter().filter_map(|it| {
-        Some((
-            text(&it["metadata"]["name"]).to_owned(),
-            Neighbor::resolve(&it["spec"], &settings)?,
-        ))
-    });
-    Some(all.collect())
+    let settings = balancer::settings(inquiry).await?;
+    let mut neighbors = Vec::new();
+    for document in &documents {
+        let AnySpec { spec } = inquiry.parse(document)?;
+        if let Some(neighbor) = Neighbor::resolve(&spec, &settings) {
+            neighbors.push((document.name().to_owned(), neighbor));
+        }
+    }
+    Some(neighbors)
 }
 
 /// Why the selected nodes do not announce the Service; `None` if one does, or if that is unknown.
 async fn obstacles(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
+    service: &Service,
     neighbors: &[(String, Neighbor)],
 ) -> Option<Vec<String>> {
-    let is_local = service["spec"]["externalTrafficPolicy"] == "Local";
+    let is_local = service.spec.or_zero().external_traffic_policy.or_zero() == "Local";
     let mut hosts = BTreeSet::new();
     if is_local {
-        let resource = Resource::ENDPOINT_SLICE;
-        let path = resource
-            .collection(service.namespace())
-            .labels(&format!("kubernetes.io/service-name={}", service.name()));
-        for slice in inquiry.list(&resource, &path, Need::Detail).await?.iter() {
-            let slice = inquiry.decode(&resource, slice)?;
-            let ready = items(&slice["endpoints"])
-                .iter()
-                .filter(|it| it["conditions"]["ready"] != false);
-            hosts.extend(ready.map(|it| text(&it["nodeName"]).to_owned()));
-        }
+        let slices = service::slices(inquiry, service, Need::Detail).await?;
+        let ready = slices.iter().flat_map(ready_in);
+        hosts.extend(ready.filter_map(|endpoint| endpoint.node_name.clone()));
     }
     let nodes = inquiry
         .list(
@@ -192,7 +203,7 @@ async fn obstacles(
         .iter()
         .filter(|it| !is_local || hosts.contains(&it.meta.name))
     {
-        let node: Node = inquiry.checked("nodes", object.decode(), Need::Detail)?;
+        let node: Node = inquiry.decode_for(object, Need::Detail)?;
         for (name, _) in neighbors.iter().filter(|(_, it)| it.selects(&node)) {
             let state = match bgp::session_state(&node, name) {
                 _ if bgp::is_excluded(&node) => format!("it has the label {EXCLUDED}"),

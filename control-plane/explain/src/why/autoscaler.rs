@@ -1,18 +1,26 @@
 //! HorizontalPodAutoscalers: what is behind the conditions that their controller reports.
 
-use pintle_kube_types::lookup::text;
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use pintle_kube_types::access::ConditionFields;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 use pintle_rest::{ResolveError, Resource};
 
-use super::document::{Document, describe};
+use super::document::{Document, Subject as _, describe};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::{Cause, Code, Link, referent};
 
-pub(super) async fn causes(inquiry: &mut Inquiry<'_>, autoscaler: &Document) -> Vec<Cause> {
+pub(super) async fn causes(inquiry: &mut Inquiry<'_>, document: &Document) -> Vec<Cause> {
     const FIELD: &str = "spec.scaleTargetRef";
+    // An object of autoscaling/v1 has the same target, and no conditions.
+    let Some(autoscaler) = inquiry.decode::<HorizontalPodAutoscaler>(&document.object) else {
+        return Vec::new();
+    };
     let namespace = autoscaler.namespace();
-    let [version, kind, name] =
-        ["apiVersion", "kind", "name"].map(|it| text(&autoscaler["spec"]["scaleTargetRef"][it]));
+    let reference = &autoscaler.spec.scale_target_ref;
+    let version = reference.api_version.or_zero();
+    let kind = reference.kind.as_str();
+    let name = reference.name.as_str();
     let link = Link::new(kind, namespace, name);
     // The controller goes by the group, whatever the version.
     let group = pintle_rest::split_api_version(version).0;
@@ -40,16 +48,19 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, autoscaler: &Document) -> 
             return Vec::new();
         }
     };
-    let target = match inquiry.get(&resource, namespace, name, Need::Verdict).await {
+    let target = match inquiry
+        .get_any(&resource, namespace, name, Need::Verdict)
+        .await
+    {
         Lookup::Found(target) => target,
-        Lookup::Missing => return vec![referent::missing(autoscaler, FIELD, link)],
+        Lookup::Missing => return vec![referent::missing(document, FIELD, link)],
         Lookup::NotChecked => return Vec::new(),
     };
-    let (active, limited) = (
-        autoscaler.condition("ScalingActive"),
-        autoscaler.condition("ScalingLimited"),
-    );
-    if let Some(request) = reason::NO_REQUEST.first(text(&active["message"])) {
+    let active = autoscaler.condition("ScalingActive");
+    let limited = autoscaler.true_condition("ScalingLimited");
+    if let Some(active) = active
+        && let Some(request) = reason::NO_REQUEST.first(active.message())
+    {
         let summary =
             format!("the pods of {link} request no {request}, so their utilization is undefined");
         let change = format!("Set resources.requests.{request} in every container");
@@ -57,15 +68,15 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, autoscaler: &Document) -> 
             .at(link)
             .fact(describe(active));
         vec![cause.step(change, target.kubectl("edit", &[]))]
-    } else if active["status"] == "False" {
+    } else if active.is_some_and(ConditionFields::is_false) {
         // Pods that do not run have no metrics.
-        inquiry.follow(&target).await
-    } else if autoscaler.condition("AbleToScale").is_null() && autoscaler.resource.version != "v1" {
+        inquiry.follow(&*target).await
+    } else if autoscaler.condition("AbleToScale").is_none() && document.resource.version != "v1" {
         vec![Cause::progressing(
             Code::Condition,
             "its controller has not reported on it yet",
         )]
-    } else if limited["status"] == "True" && limited["reason"] == "TooManyReplicas" {
+    } else if limited.is_some_and(|limit| limit.reason() == "TooManyReplicas") {
         let cause = Cause::note(
             Code::Condition,
             "the load calls for more pods than maxReplicas allows",

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use k8s_openapi::api::core::v1::Service;
-use pintle_kube_codec::Codec as _;
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::{
     self as config, CLASSES, NODE_ADDRESSES, POOLS, RANGES, Spec,
 };
@@ -12,14 +12,13 @@ use pintle_kube_types::external::{Claim, Claims, ExternalPort, Field, QUEUE_PLAC
 use pintle_kube_types::load_balancer::{
     HOLD, POOL_ANNOTATIONS, PORT_IN_USE, PORT_TAKEN, PROXY, is_held,
 };
-use pintle_kube_types::lookup::{items, text};
 use pintle_reason::NOT_SERVED;
-use pintle_rest::{Object, Resource};
 use serde_json::{Value, json};
 
 use super::announcement::CONFIG;
-use super::document::{Document, number};
+use super::document::{AnySpec, Subject as _};
 use super::inquiry::{Event, Inquiry, Need};
+use super::service_fields::{Protocol as _, ServiceFields as _};
 use super::words::{Command, kubectl, some};
 use super::{Cause, Code, Link, Severity};
 
@@ -40,10 +39,10 @@ const REQUESTS: [&str; 4] = [
     "io.cilium/lb-ipam-ips",
 ];
 
-pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<Cause> {
-    let ingress = items(&service["status"]["loadBalancer"]["ingress"]);
+pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Service) -> Vec<Cause> {
+    let ingress = service.ingress();
     let mut causes = Vec::from_iter(contested(inquiry, service).await);
-    if service["spec"]["type"] != "LoadBalancer" {
+    if service.type_() != "LoadBalancer" {
         return causes;
     }
     if ingress.is_empty() {
@@ -71,20 +70,16 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec
 }
 
 /// The lists of addresses that a Service requests.
-fn requests(service: &Document) -> impl Iterator<Item = &str> {
-    let annotations = REQUESTS
-        .iter()
-        .map(|name| &service["metadata"]["annotations"][*name]);
-    annotations
-        .chain([&service["spec"]["loadBalancerIP"]])
-        .filter_map(Value::as_str)
+fn requests(service: &Service) -> impl Iterator<Item = &str> {
+    let annotations = REQUESTS.iter().filter_map(|key| service.annotation(key));
+    annotations.chain(service.spec.or_zero().load_balancer_ip.as_deref())
 }
 
 /// What a Service with some addresses still lacks.
-fn shortfalls(service: &Document, ingress: &[Value]) -> Vec<String> {
+fn shortfalls(service: &Service, ingress: &[LoadBalancerIngress]) -> Vec<String> {
     let given: Vec<IpAddr> = ingress
         .iter()
-        .filter_map(|entry| text(&entry["ip"]).parse().ok())
+        .filter_map(|entry| entry.ip.or_zero().parse().ok())
         .collect();
     // Behind a host name, a load balancer may have any address.
     if given.len() < ingress.len() {
@@ -97,7 +92,7 @@ fn shortfalls(service: &Document, ingress: &[Value]) -> Vec<String> {
         let has = some(given.iter().map(ToString::to_string));
         found.push(format!("the Service requests {address}, but has {has}"));
     }
-    if service["spec"]["ipFamilyPolicy"] == "RequireDualStack" {
+    if service.spec.or_zero().ip_family_policy.or_zero() == "RequireDualStack" {
         for (family, is_ipv4) in [("IPv4", true), ("IPv6", false)] {
             if !given.iter().any(|address| address.is_ipv4() == is_ipv4) {
                 found.push(format!(
@@ -106,59 +101,50 @@ fn shortfalls(service: &Document, ingress: &[Value]) -> Vec<String> {
             }
         }
     }
-    let mut ports = ingress.iter().flat_map(|entry| items(&entry["ports"]));
-    if let Some(port) = ports.find(|port| port["error"] == PORT_TAKEN) {
-        let (number, protocol) = (number(&port["port"]), text(&port["protocol"]));
+    let mut ports = ingress.iter().flat_map(|entry| entry.ports.or_zero());
+    if let Some(port) = ports.find(|port| port.error.or_zero() == PORT_TAKEN) {
         found.push(format!(
-            "port {number}/{protocol} of the nodes' addresses belongs to another Service"
+            "port {}/{} of the nodes' addresses belongs to another Service",
+            port.port, port.protocol
         ));
     }
     found
 }
 
-fn key(service: &Document) -> String {
+fn key(service: &Service) -> String {
     format!("{}/{}", service.namespace(), service.name())
 }
 
-fn decode(service: &Document) -> Option<Service> {
-    let parts = ["metadata", "spec", "status"].map(|part| (part.to_owned(), service[part].clone()));
-    Service::from_json_value(&Value::from_iter(parts)).ok()
-}
-
-fn claim(service: &Document) -> Option<Claim> {
-    Some(Claim::with_nodes(&decode(service)?))
+/// Whether one of its addresses is a node's own.
+fn is_at_nodes(service: &Service) -> bool {
+    (service.ingress().iter()).any(|entry| entry.ip_mode.or_zero() == PROXY)
 }
 
 /// Whether the Service still asks for the address of which a node has said this. Its status tells of the nodes' own.
-pub(super) fn asks_for(service: &Document, message: &str) -> bool {
+pub(super) fn asks_for(service: &Service, message: &str) -> bool {
     let named = NOT_SERVED
         .find(message)
         .and_then(|[_, address, protocol, _]| {
             let address: SocketAddr = address.parse().ok()?;
             ExternalPort::new(address.ip(), address.port().into(), Some(protocol))
         });
-    named.is_some_and(|at| {
-        decode(service).is_none_or(|service| Claim::of(&service).ports.contains_key(&at))
-    })
+    named.is_some_and(|at| Claim::of(service).ports.contains_key(&at))
 }
 
 /// The Services that serve one of this Service's ports at the nodes' addresses.
-async fn port_owners(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<String> {
-    let all = inquiry
-        .select(&Resource::SERVICE, "", Need::Detail, &|_: &Object| true)
-        .await;
+async fn port_owners(inquiry: &mut Inquiry<'_>, service: &Service) -> Vec<String> {
+    let all = inquiry.all::<Service>("", Need::Detail).await;
     let is_wanted = |at: &&ExternalPort| {
-        items(&service["spec"]["ports"]).iter().any(|port| {
-            let number = i32::try_from(number(&port["port"])).unwrap_or_default();
-            ExternalPort::new(at.address, number, port["protocol"].as_str()) == Some(**at)
+        (service.ports().iter()).any(|port| {
+            ExternalPort::new(at.address, port.port, port.protocol.as_deref()) == Some(**at)
         })
     };
-    let others = all.iter().flat_map(|all| all.iter()).filter(|other| {
-        let ingress = items(&other["status"]["loadBalancer"]["ingress"]);
-        key(other) != key(service) && ingress.iter().any(|entry| entry["ipMode"] == PROXY)
-    });
+    let others = all
+        .iter()
+        .flatten()
+        .filter(|other| key(other) != key(service) && is_at_nodes(other));
     let owners = others.filter_map(|other| {
-        let mut ports = claim(other)?.ports;
+        let mut ports = Claim::with_nodes(other).ports;
         ports.retain(|_, field| *field == Field::LoadBalancer);
         Some(format!(
             "Service {} serves {}",
@@ -170,9 +156,9 @@ async fn port_owners(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<Strin
 }
 
 /// A port of the Service at which the nodes serve another one.
-async fn contested(inquiry: &mut Inquiry<'_>, service: &Document) -> Option<Cause> {
-    let is_queued = service["metadata"]["annotations"][QUEUE_PLACES].is_string();
-    if !is_queued && items(&service["spec"]["externalIPs"]).is_empty() {
+async fn contested(inquiry: &mut Inquiry<'_>, service: &Service) -> Option<Cause> {
+    let is_queued = service.annotation(QUEUE_PLACES).is_some();
+    if !is_queued && service.spec.or_zero().external_ips.or_zero().is_empty() {
         return None;
     }
     let need = if is_queued {
@@ -180,18 +166,16 @@ async fn contested(inquiry: &mut Inquiry<'_>, service: &Document) -> Option<Caus
     } else {
         Need::Detail
     };
-    let all = inquiry
-        .select(&Resource::SERVICE, "", need, &|_: &Object| true)
-        .await?;
-    let (own_key, own) = (key(service), claim(service)?);
+    let all = inquiry.all::<Service>("", need).await?;
+    let own_key = key(service);
+    let own = Claim::with_nodes(service);
     let mut claims = Claims::default();
     let mut hidden = None;
     for other in all.iter().filter(|other| {
-        other["spec"]["type"] == "LoadBalancer" || other["spec"]["externalIPs"].is_array()
+        other.type_() == "LoadBalancer" || other.spec.or_zero().external_ips.is_some()
     }) {
-        claims.change(&key(other), None, claim(other).as_ref());
-        let ingress = items(&other["status"]["loadBalancer"]["ingress"]);
-        if key(other) != own_key && ingress.iter().any(|entry| entry["ipMode"] == PROXY) {
+        claims.change(&key(other), None, Some(&Claim::with_nodes(other)));
+        if key(other) != own_key && is_at_nodes(other) {
             hidden =
                 hidden.or_else(|| hidden_node_port(service, other).map(|port| (port, key(other))));
         }
@@ -218,32 +202,31 @@ async fn contested(inquiry: &mut Inquiry<'_>, service: &Document) -> Option<Caus
 }
 
 /// A NodePort of the Service that is a port of the load balancer.
-fn hidden_node_port(service: &Document, balancer: &Document) -> Option<i64> {
-    let hidden = items(&service["spec"]["ports"]).iter().find(|own| {
-        let mut others = items(&balancer["spec"]["ports"]).iter();
-        others.any(|other| other["port"] == own["nodePort"] && other["protocol"] == own["protocol"])
+fn hidden_node_port(service: &Service, balancer: &Service) -> Option<i32> {
+    let hidden = service.ports().iter().find(|own| {
+        let mut others = balancer.ports().iter();
+        others.any(|other| Some(other.port) == own.node_port && other.protocol() == own.protocol())
     });
-    hidden.map(|port| number(&port["nodePort"]))
+    hidden?.node_port
 }
 
-async fn settings(inquiry: &mut Inquiry<'_>) -> Option<Spec> {
+pub(super) async fn settings(inquiry: &mut Inquiry<'_>) -> Option<Spec> {
     let found = inquiry
-        .get(&CONFIG, "", config::NAME, Need::Detail)
-        .await
-        .found();
-    found.map(|it| Spec::from_json(&it["spec"]))
+        .get_any(&CONFIG, "", config::NAME, Need::Detail)
+        .await;
+    let AnySpec { spec } = inquiry.parse(&found.found()?)?;
+    Some(Spec::from_json(&spec))
 }
 
-fn named_pool(service: &Document) -> Option<&str> {
-    let annotations = &service["metadata"]["annotations"];
-    let mut names = POOL_ANNOTATIONS
+fn named_pool(service: &Service) -> Option<&str> {
+    let names = POOL_ANNOTATIONS
         .iter()
-        .map(|it| text(&annotations[*it]).trim());
-    names.find(|it| !it.is_empty())
+        .filter_map(|key| service.annotation(key));
+    names.map(str::trim).find(|name| !name.is_empty())
 }
 
 /// A cluster without named pools ignores the annotation.
-fn unknown_pool(service: &Document, settings: &Spec) -> Option<Cause> {
+fn unknown_pool(service: &Service, settings: &Spec) -> Option<Cause> {
     let (name, pools) = (named_pool(service)?, &settings.load_balancer_pools);
     if pools.is_empty() || pools.iter().any(|it| it.name == name) {
         return None;
@@ -265,13 +248,13 @@ fn unknown_pool(service: &Document, settings: &Spec) -> Option<Cause> {
 /// A Service keeps its address while the pool that it requests refuses it.
 async fn outside_pool(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
+    service: &Service,
     settings: &Spec,
 ) -> Option<Cause> {
     let (name, pools) = (named_pool(service)?, &settings.load_balancer_pools);
     let pool = pools.iter().find(|it| it.name == name)?;
-    let ingress = items(&service["status"]["loadBalancer"]["ingress"]).iter();
-    let mut addresses = ingress.filter_map(|it| text(&it["ip"]).parse().ok());
+    let ingress = service.ingress().iter();
+    let mut addresses = ingress.filter_map(|entry| entry.ip.or_zero().parse().ok());
     let address = addresses.find(|it| !pool.contains(*it))?;
     let events = inquiry.events(service, Need::Detail).await;
     let refusal = events.iter().find(|it| it.reason == "AllocationFailed");
@@ -283,15 +266,17 @@ async fn outside_pool(
 }
 
 /// The ports that a node's host uses.
-fn refused_ports(ingress: &[Value]) -> Vec<Cause> {
-    let mut refused: BTreeMap<(i64, &str), Vec<&str>> = BTreeMap::new();
+fn refused_ports(ingress: &[LoadBalancerIngress]) -> Vec<Cause> {
+    let mut refused: BTreeMap<(i32, &str), Vec<&str>> = BTreeMap::new();
     for entry in ingress {
-        for port in items(&entry["ports"])
+        for port in entry
+            .ports
+            .or_zero()
             .iter()
-            .filter(|it| it["error"] == PORT_IN_USE)
+            .filter(|port| port.error.or_zero() == PORT_IN_USE)
         {
-            let port = (number(&port["port"]), text(&port["protocol"]));
-            refused.entry(port).or_default().push(text(&entry["ip"]));
+            let port = (port.port, port.protocol.as_str());
+            refused.entry(port).or_default().push(entry.ip.or_zero());
         }
     }
     let causes = refused.into_iter().map(|((port, protocol), addresses)| {
@@ -315,9 +300,8 @@ pub(super) fn edit_settings() -> Option<Command> {
     kubectl(&["edit", "clusterconfig", config::NAME], "", &[])
 }
 
-async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
-    let annotations = &service["metadata"]["annotations"];
-    if is_held(annotations[HOLD].as_str()) {
+async fn no_address(inquiry: &mut Inquiry<'_>, service: &Service) -> Cause {
+    if is_held(service.annotation(HOLD)) {
         return Cause::problem(
             Code::NoAddress,
             format!("the annotation {HOLD} keeps the LoadBalancer from getting its address"),
@@ -341,7 +325,7 @@ async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
         Cause::new(Code::NoAddress, severity, summary).facts(failure.map(Event::describe))
     };
     let settings = settings(inquiry).await;
-    if let Some(class) = service["spec"]["loadBalancerClass"].as_str() {
+    if let Some(class) = service.spec.or_zero().load_balancer_class.as_deref() {
         let classes = settings.as_ref().map(|it| it.load_balancer_classes.clone());
         if !classes.iter().flatten().any(|it| it == class) {
             let added = classes.map(|all| [all, vec![class.to_owned()]].concat());

@@ -3,28 +3,52 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use pintle_kube_types::LabelSelector;
-use pintle_kube_types::access::Meta as _;
-use pintle_kube_types::lookup::text;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::access::prelude::*;
 use pintle_rest::{Object, Resource};
 
-use super::document::{Document, describe, number, plain};
+use super::document::{Subject as _, describe, is_observed, selector};
 use super::inquiry::{Inquiry, Need};
 use super::pod::{self, Leftovers};
-use super::words::{count, some};
+use super::words::{count, plain, some};
 use super::{Cause, Code, Finding, Severity, has_problem, service, workload};
 
 /// The budgets of each pod of a namespace, by the pod's UID.
-pub(super) type Coverage = Arc<HashMap<String, Vec<Arc<Document>>>>;
+pub(super) type Coverage = Arc<HashMap<String, Vec<Arc<PodDisruptionBudget>>>>;
 
-async fn selected(inquiry: &mut Inquiry<'_>, budget: &Document) -> Option<Arc<[Object]>> {
-    // An empty selector matches all pods, and a missing one none.
-    if budget["spec"]["selector"].is_null() {
-        return Some(Arc::default());
+/// The counts in a budget's status.
+struct Counts {
+    healthy: i32,
+    desired: i32,
+    expected: i32,
+    allowed: i32,
+}
+
+impl Counts {
+    fn of(budget: &PodDisruptionBudget) -> Self {
+        let status = budget.status.or_zero();
+        Self {
+            healthy: status.current_healthy.unwrap_or_default(),
+            desired: status.desired_healthy.unwrap_or_default(),
+            expected: status.expected_pods.unwrap_or_default(),
+            allowed: status.disruptions_allowed.unwrap_or_default(),
+        }
     }
+}
+
+async fn selected(
+    inquiry: &mut Inquiry<'_>,
+    budget: &PodDisruptionBudget,
+) -> Option<Arc<[Object]>> {
+    // An empty selector matches all pods, and a missing one none.
+    let Some(wanted) = &budget.spec.or_zero().selector else {
+        return Some(Arc::default());
+    };
     let path = Resource::POD
         .collection(budget.namespace())
-        .labels(&budget.selector());
+        .labels(&selector(Some(wanted)).to_string());
     inquiry.list(&Resource::POD, &path, Need::Verdict).await
 }
 
@@ -32,9 +56,9 @@ async fn coverage(inquiry: &mut Inquiry<'_>, namespace: &str) -> Coverage {
     if let Some(known) = inquiry.coverage.get(namespace) {
         return known.clone();
     }
-    let mut pods: HashMap<String, Vec<Arc<Document>>> = HashMap::new();
+    let mut pods: HashMap<String, Vec<Arc<PodDisruptionBudget>>> = HashMap::new();
     let budgets = inquiry
-        .all(&Resource::DISRUPTION_BUDGET, namespace, Need::Verdict)
+        .all::<PodDisruptionBudget>(namespace, Need::Verdict)
         .await;
     for budget in budgets.unwrap_or_default() {
         let budget = Arc::new(budget);
@@ -50,21 +74,29 @@ async fn coverage(inquiry: &mut Inquiry<'_>, namespace: &str) -> Coverage {
 }
 
 /// The budgets for which the API would now refuse the eviction of a pod in a drain.
-fn holders<'a>(coverage: &'a Coverage, pod: &Document) -> &'a [Arc<Document>] {
+fn holders<'a>(coverage: &'a Coverage, pod: &Pod) -> &'a [Arc<PodDisruptionBudget>] {
     let stays = pod
-        .meta
         .controller()
         .is_some_and(|it| matches!(it.kind.as_str(), "DaemonSet" | "Node"));
-    if stays || pod.is_deleted() || pod["status"]["phase"] != "Running" {
+    if stays || pod.is_deleting() || pod.phase() != "Running" {
         return &[];
     }
-    let budgets = coverage.get(&pod.meta.uid).map_or(&[][..], Vec::as_slice);
+    let budgets = coverage.get(pod.uid()).map_or(&[][..], Vec::as_slice);
     let [budget] = budgets else { return budgets };
-    let [healthy, desired, allowed] = ["currentHealthy", "desiredHealthy", "disruptionsAllowed"]
-        .map(|it| number(&budget["status"][it]));
-    let spares_unready = budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
+    let Counts {
+        healthy,
+        desired,
+        allowed,
+        ..
+    } = Counts::of(budget);
+    let spares_unready = budget
+        .spec
+        .or_zero()
+        .unhealthy_pod_eviction_policy
+        .or_zero()
+        == "AlwaysAllow"
         || (desired > 0 && healthy >= desired);
-    if allowed > 0 || (spares_unready && pod.condition("Ready")["status"] != "True") {
+    if allowed > 0 || (spares_unready && !pod.is_ready()) {
         &[]
     } else {
         budgets
@@ -72,7 +104,7 @@ fn holders<'a>(coverage: &'a Coverage, pod: &Document) -> &'a [Arc<Document>] {
 }
 
 /// What blocks the drain of a cordoned node.
-pub(super) async fn of_node(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<Cause> {
+pub(super) async fn of_node(inquiry: &mut Inquiry<'_>, node: &Node) -> Vec<Cause> {
     let path = Resource::POD
         .collection("")
         .field("spec.nodeName", node.name());
@@ -83,7 +115,7 @@ pub(super) async fn of_node(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<C
     let mut budgets = BTreeMap::new();
     for object in pods.iter() {
         let coverage = coverage(inquiry, &object.meta.namespace).await;
-        if let Some(pod) = inquiry.decode(&Resource::POD, object) {
+        if let Some(pod) = inquiry.decode::<Pod>(object) {
             budgets.extend(
                 holders(&coverage, &pod)
                     .first()
@@ -93,19 +125,18 @@ pub(super) async fn of_node(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<C
     }
     let mut causes = Vec::new();
     for budget in budgets.values() {
-        causes.extend(inquiry.follow(budget).await);
+        causes.extend(inquiry.follow(&**budget).await);
     }
     causes
 }
 
-pub(super) async fn explain(inquiry: &mut Inquiry<'_>, budget: &Document) -> Finding {
-    let [healthy, desired, expected, allowed] = [
-        "currentHealthy",
-        "desiredHealthy",
-        "expectedPods",
-        "disruptionsAllowed",
-    ]
-    .map(|it| number(&budget["status"][it]));
+pub(super) async fn explain(inquiry: &mut Inquiry<'_>, budget: &PodDisruptionBudget) -> Finding {
+    let Counts {
+        healthy,
+        desired,
+        expected,
+        allowed,
+    } = Counts::of(budget);
     let state = format!(
         "{healthy}/{expected} pods healthy, {desired} required, {} allowed",
         count(allowed, "eviction")
@@ -117,34 +148,28 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, budget: &Document) -> Fin
         return Finding::new(state, [without_pods(inquiry, budget).await]);
     }
     let condition = budget.condition("DisruptionAllowed");
-    let has_failed = condition["reason"] == "SyncFailed";
-    if !budget.is_observed() && !has_failed {
+    let failure = condition.filter(|condition| condition.reason() == "SyncFailed");
+    if !is_observed(budget, budget.status.or_zero().observed_generation) && failure.is_none() {
         let summary = "its controller has not processed the current spec yet";
         return Finding::new(state, [Cause::progressing(Code::Condition, summary)]);
     }
     let coverage = coverage(inquiry, budget.namespace()).await;
     let (mut nodes, mut overlapping) = (BTreeSet::new(), None);
-    for pod in pods
-        .iter()
-        .filter_map(|it| inquiry.decode(&Resource::POD, it))
-    {
+    for pod in pods.iter().filter_map(|it| inquiry.decode::<Pod>(it)) {
         match holders(&coverage, &pod) {
             [] => continue,
             [_] => {}
             several => _ = overlapping.get_or_insert_with(|| overlap(&pod, several)),
         }
-        nodes.insert(text(&pod["spec"]["nodeName"]).to_owned());
+        nodes.insert(pod.node_name().to_owned());
     }
     if nodes.is_empty() {
         return Finding::new(state, None);
     }
     let mut cordoned = Vec::new();
     for name in nodes {
-        let node = inquiry
-            .get(&Resource::NODE, "", &name, Need::Detail)
-            .await
-            .found();
-        if node.is_some_and(|it| it["spec"]["unschedulable"] == true) {
+        let node = inquiry.get::<Node>("", &name, Need::Detail).await.found();
+        if node.is_some_and(|node| node.spec.or_zero().unschedulable == Some(true)) {
             cordoned.push(name);
         }
     }
@@ -159,10 +184,11 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, budget: &Document) -> Fin
         return Finding::new(state, [cause]);
     }
     let mut causes = Vec::new();
-    let (severity, first, edit) = if has_failed || expected == 0 {
+    let spec = budget.spec.or_zero();
+    let (severity, first, edit) = if failure.is_some() || expected == 0 {
         let edit = "Use an integer minAvailable, since the scale of the pods' owner is unknown";
         (blocks, None, edit)
-    } else if desired >= expected && budget["spec"]["minAvailable"].is_i64() {
+    } else if desired >= expected && matches!(spec.min_available, Some(IntOrString::Int(_))) {
         let edit = "Or let the budget allow one pod to be unavailable";
         (blocks, Some("Run more replicas than minAvailable"), edit)
     } else if desired >= expected {
@@ -198,23 +224,25 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, budget: &Document) -> Fin
         "PodDisruptionBudget {} allows no eviction, which {drain}",
         budget.name()
     );
-    let limit = if budget["spec"]["minAvailable"].is_null() {
-        "maxUnavailable"
-    } else {
-        "minAvailable"
-    };
+
     let cause = Cause::new(Code::DrainBlocked, severity, summary)
-        .fact(format!(
-            "{limit} is {}: {state}",
-            plain(&budget["spec"][limit])
-        ))
-        .facts(has_failed.then(|| describe(condition)));
+        .fact(format!("{}: {state}", describe_limit(budget)))
+        .facts(failure.map(|condition| describe(condition)));
     let cause = first.into_iter().fold(cause, Cause::advise);
     causes.insert(0, cause.step(edit, budget.kubectl("edit", &[])));
     Finding::new(state, causes)
 }
 
-fn overlap(pod: &Document, budgets: &[Arc<Document>]) -> Cause {
+fn describe_limit(budget: &PodDisruptionBudget) -> String {
+    let spec = budget.spec.or_zero();
+    match (&spec.min_available, &spec.max_unavailable) {
+        (Some(limit), _) => format!("minAvailable is {}", plain(limit)),
+        (None, Some(limit)) => format!("maxUnavailable is {}", plain(limit)),
+        (None, None) => "maxUnavailable is null".to_owned(),
+    }
+}
+
+fn overlap(pod: &Pod, budgets: &[Arc<PodDisruptionBudget>]) -> Cause {
     let names = some(budgets.iter().map(|it| it.name()));
     Cause::problem(
         Code::DrainBlocked,
@@ -225,20 +253,18 @@ fn overlap(pod: &Document, budgets: &[Arc<Document>]) -> Cause {
     .advise("Narrow their selectors, or delete all but one")
 }
 
-async fn without_pods(inquiry: &mut Inquiry<'_>, budget: &Document) -> Cause {
-    let (namespace, query) = (budget.namespace(), budget.selector());
+async fn without_pods(inquiry: &mut Inquiry<'_>, budget: &PodDisruptionBudget) -> Cause {
+    let namespace = budget.namespace();
     let summary = format!(
         "PodDisruptionBudget {} selects no pod, so it protects none",
         budget.name()
     );
     let cause = Cause::note(Code::SelectorMatchesNothing, summary);
-    if budget["spec"]["selector"].is_null() {
+    let Some(wanted) = &budget.spec.or_zero().selector else {
         return cause.step("Add spec.selector", budget.kubectl("edit", &[]));
-    }
-    let selector = LabelSelector::parse(&query).unwrap_or_else(|_| LabelSelector::nothing());
-    if budget.meta.controller().is_some()
-        || workload::would_match(inquiry, namespace, &selector).await
-    {
+    };
+    let selector = selector(Some(wanted));
+    if budget.controller().is_some() || workload::would_match(inquiry, namespace, &selector).await {
         return cause.fact("its workload has no pods at present");
     }
     let pods = inquiry
@@ -250,10 +276,7 @@ async fn without_pods(inquiry: &mut Inquiry<'_>, budget: &Document) -> Cause {
         .await
         .unwrap_or_default();
     cause
-        .fact(format!("its selector: {query}"))
-        .facts(service::near_misses(
-            &budget["spec"]["selector"]["matchLabels"],
-            &pods,
-        ))
+        .fact(format!("its selector: {selector}"))
+        .facts(service::near_misses(wanted.match_labels.or_zero(), &pods))
         .step("Correct spec.selector", budget.kubectl("edit", &[]))
 }

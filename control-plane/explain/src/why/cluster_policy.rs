@@ -2,17 +2,20 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::cluster_policy::{
-    Action, ClusterPolicy, DENIED, Enforcer, GROUP, KIND, PLURAL, Tier, VERSION, patterns_of,
+    Action, ClusterPolicy, DENIED, GROUP, KIND, PLURAL, Tier, VERSION, patterns_of,
 };
 use pintle_kube_types::connection::ClusterDenial;
-use pintle_kube_types::lookup::text;
-use pintle_rest::{Api, Object, Resource};
+use pintle_kube_types::node_features::NETWORK_PLUGINS;
+use pintle_rest::{Object, Resource};
 
-use super::document::{Document, has_ended};
+use super::document::{AnySpec, Document, Subject as _};
 use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
+use super::service_fields::ServiceFields as _;
 use super::words::{count, kubectl, some};
 use super::{Cause, Code, Finding, Link};
 
@@ -21,24 +24,26 @@ const USE_CLUSTER_DNS: &str =
     "Set dnsPolicy: ClusterFirst, and give other nameservers to cluster DNS as stub domains";
 
 /// Whether an Admin rule may admit a client that NetworkPolicies deny. False if the user may not list the policies.
-pub(super) async fn may_accept_ingress(api: &dyn Api) -> bool {
-    let Ok(all) = api.list(&POLICY.collection("")).await else {
+pub(super) async fn may_accept_ingress(inquiry: &mut Inquiry<'_>) -> bool {
+    let Ok(all) = inquiry.api().list(&POLICY.collection("")).await else {
         return false;
     };
-    let all = all
-        .items
-        .iter()
-        .filter_map(|it| Document::new(&POLICY, it).ok());
-    all.map(|it| ClusterPolicy::read(&it["spec"]).0)
-        .any(|it| it.tier == Tier::Admin && it.ingress.iter().any(|it| it.action == Action::Accept))
+    all.items.into_iter().any(|object| {
+        inquiry
+            .parse(&Document::new(&POLICY, object))
+            .is_some_and(|AnySpec { spec }| {
+                let (policy, _) = ClusterPolicy::read(&spec);
+                policy.tier == Tier::Admin
+                    && policy
+                        .ingress
+                        .iter()
+                        .any(|rule| rule.action == Action::Accept)
+            })
+    })
 }
 
 /// A connection of the pod that a rule has denied within `seconds`.
-pub(super) async fn denied(
-    inquiry: &mut Inquiry<'_>,
-    pod: &Document,
-    seconds: i64,
-) -> Option<Cause> {
+pub(super) async fn denied(inquiry: &mut Inquiry<'_>, pod: &Pod, seconds: i64) -> Option<Cause> {
     if inquiry.is_survey() {
         return None;
     }
@@ -70,7 +75,7 @@ pub(super) fn blame(cause: Cause, policy: &str) -> Cause {
 pub(super) fn other_resolver(
     cause: &Cause,
     denial: &ClusterDenial,
-    client: &Document,
+    client: &Pod,
     (host, nameservers): (&str, &[IpAddr]),
 ) -> Option<Cause> {
     let patterns = patterns_of(host);
@@ -95,17 +100,16 @@ pub(super) async fn own_dns_server(
     dns: Option<IpAddr>,
 ) -> Option<Cause> {
     let services = inquiry
-        .all(&Resource::SERVICE, cluster_dns::NAMESPACE, Need::Detail)
+        .all::<Service>(cluster_dns::NAMESPACE, Need::Detail)
         .await?;
-    let is_default = |service: &Document| {
-        service["metadata"]["labels"][cluster_dns::PROXY_LABEL] == cluster_dns::PROXY
-    };
+    let is_default =
+        |service: &Service| service.label(cluster_dns::PROXY_LABEL) == Some(cluster_dns::PROXY);
     let address = match dns {
         Some(address) => address,
         None => dns_address(inquiry).await?,
     };
     let service = services.iter().find(|service| {
-        text(&service["spec"]["clusterIP"]).parse() == Ok(address)
+        service.cluster_ip().parse() == Ok(address)
             && (!is_default(service) || !service.selector().is_empty())
     })?;
     if super::service::ready_endpoints(inquiry, service).await == Some(0) {
@@ -127,16 +131,17 @@ pub(super) async fn own_dns_server(
 /// It is the tenth address of the Service CIDR, whose first is that of the API.
 async fn dns_address(inquiry: &mut Inquiry<'_>) -> Option<IpAddr> {
     let api = inquiry
-        .get(&Resource::SERVICE, "default", "kubernetes", Need::Detail)
+        .get::<Service>("default", "kubernetes", Need::Detail)
         .await
         .found()?;
-    let first: Ipv4Addr = text(&api["spec"]["clusterIP"]).parse().ok()?;
+    let first: Ipv4Addr = api.cluster_ip().parse().ok()?;
     Some(Ipv4Addr::from_bits(first.to_bits().checked_add(9)?).into())
 }
 
 /// A ClusterNetworkPolicy.
-pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Finding {
-    let (policy, errors) = ClusterPolicy::read(&object["spec"]);
+pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Option<Finding> {
+    let AnySpec { spec } = inquiry.parse(object)?;
+    let (policy, errors) = ClusterPolicy::read(&spec);
     let mut causes = Vec::new();
     if !errors.is_empty() {
         let summary = "the policy is invalid: such an Accept rule matches nothing, and any other denies everything";
@@ -145,22 +150,14 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Fin
         causes.push(cause.step("Correct it", object.kubectl("edit", &[])));
     }
     let nodes = inquiry
-        .all(&Resource::NODE, "", Need::Verdict)
+        .all::<Node>("", Need::Verdict)
         .await
         .unwrap_or_default();
-    let names = |enforcer| -> Vec<&str> {
-        let nodes = nodes
-            .iter()
-            .filter(|it| Enforcer::of(&it["status"]) == Some(enforcer));
-        nodes.map(Document::name).collect()
+    let has_plugins = |node: &&Node| {
+        let features = node.status.or_zero().declared_features.or_zero();
+        features.iter().any(|feature| feature == NETWORK_PLUGINS)
     };
-    let (old, plugins) = (names(Enforcer::Missing), names(Enforcer::Plugins));
-    if !old.is_empty() {
-        let summary = format!("the agents of {} are too old to enforce it", some(old));
-        causes.push(
-            Cause::problem(Code::Isolated, summary).advise("Upgrade them with `pintle upgrade`"),
-        );
-    }
+    let plugins: Vec<&str> = nodes.iter().filter(has_plugins).map(Node::name).collect();
     if !plugins.is_empty() {
         let reason = format!("it is left to the CNI plugins of {}", some(plugins));
         inquiry.skip("its enforcement", &reason, Need::Verdict);
@@ -172,35 +169,32 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Fin
     if has_domains {
         causes.extend(own_dns_server(inquiry, None).await);
     }
-    let namespaces = inquiry.all(&Resource::NAMESPACE, "", Need::Verdict).await;
+    let namespaces = inquiry.all::<Namespace>("", Need::Verdict).await;
     let Some(namespaces) = namespaces else {
-        return Finding::new("its pods are unknown", causes);
+        return Some(Finding::new("its pods are unknown", causes));
     };
     let is_subject = |pod: &Object| {
         let namespace = namespaces.iter().find(|it| it.name() == pod.meta.namespace);
         policy
             .subject
-            .selects(namespace.map(|it| &it.meta.labels), Some(&pod.meta.labels))
+            .selects(namespace.map(Namespace::labels), Some(&pod.meta.labels))
     };
-    let Some(mut pods) = inquiry
-        .select(&Resource::POD, "", Need::Verdict, &is_subject)
-        .await
-    else {
-        return Finding::new("its pods are unknown", causes);
+    let Some(mut pods) = inquiry.select::<Pod>("", Need::Verdict, &is_subject).await else {
+        return Some(Finding::new("its pods are unknown", causes));
     };
-    pods.retain(|it| it["spec"]["hostNetwork"] != true && !has_ended(it));
+    pods.retain(|it| !it.host_network() && !it.has_ended());
     let summary = format!("selects {}", count(pods.len(), "pod"));
     if pods.is_empty() {
         let cause = Cause::note(Code::SelectorMatchesNothing, "its subject selects no pod");
         causes.push(cause.advise("Check the labels in spec.subject"));
     }
-    pods.retain(|it| matches!(text(&it["spec"]["dnsPolicy"]), "Default" | "None"));
+    pods.retain(|it| matches!(it.spec.or_zero().dns_policy.or_zero(), "Default" | "None"));
     if let Some(pod) = pods.first()
         && has_domains
     {
         let summary = format!(
             "domainNames allow only addresses from cluster DNS, and the pod has dnsPolicy {}",
-            text(&pod["spec"]["dnsPolicy"])
+            pod.spec.or_zero().dns_policy.or_zero()
         );
         let mut cause = fix(
             Cause::note(Code::Isolated, summary).at(pod.link()),
@@ -210,5 +204,5 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Fin
         cause.pods = pods.len();
         causes.push(cause);
     }
-    Finding::new(summary, causes)
+    Some(Finding::new(summary, causes))
 }

@@ -12,15 +12,19 @@ mod service;
 use std::net::{IpAddr, SocketAddr};
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::connection::{Check, Outcome, Stage};
-use pintle_kube_types::lookup::text;
+use pintle_kube_types::selector::Labels;
 use pintle_rest::{Api, ApiError, ApiPath, Resource, Target};
 use pintle_util::sort::Order as _;
+use serde::Deserialize;
 
 pub use self::destination::{Destination, InvalidDestination};
 pub(super) use self::name::service_of;
 pub use self::report::{Connection, Observation};
-use super::document::{Document, addresses};
+use super::document::{Document, Subject, pairs, selector};
 use super::inquiry::{Inquiry, Need};
 use super::{Answer, Cause, Code, pod, under};
 
@@ -31,15 +35,25 @@ pub async fn connection(
     to: &Destination,
     now: Timestamp,
 ) -> Result<Connection, ApiError> {
-    Ok(from_pod(api, client(api, from).await?, to, now).await)
+    let object = match api.object(&from.path()).await {
+        Err(error) if error.is_not_found() => return Err(suggest_workload(api, from, error).await),
+        object => Document::new(&from.resource, object?),
+    };
+    Ok(match client(api, &object).await? {
+        Some(pod) => from_pod(api, &pod, to, now).await,
+        None => without_address(api, &object, to, now).await,
+    })
 }
 
 pub(super) async fn from_pod(
     api: &dyn Api,
-    client: Document,
+    client: &Pod,
     to: &Destination,
     now: Timestamp,
 ) -> Connection {
+    if !has_address(client) {
+        return without_address(api, client, to, now).await;
+    }
     let mut walk = Walk {
         inquiry: Inquiry::new(api, now),
         client,
@@ -49,35 +63,86 @@ pub(super) async fn from_pod(
         causes: Vec::new(),
     };
     let summary = Box::pin(walk.run()).await;
-    super::advice::review(&mut walk.inquiry, &mut walk.causes).await;
-    let link = walk.client.link();
-    let causes = under(&link, walk.causes);
     Connection {
-        answer: Answer::new(link, summary, causes, walk.inquiry.into_not_checked()),
+        answer: answer(walk.inquiry, client, summary, walk.causes).await,
         to: to.to_string(),
         steps: walk.steps,
     }
 }
 
-/// The pod, or a pod of the workload that has an address, or else the workload.
-async fn client(api: &dyn Api, from: &Target) -> Result<Document, ApiError> {
-    let object = match api.object(&from.path()).await {
-        Err(error) if error.is_not_found() => return Err(suggest_workload(api, from, error).await),
-        object => Document::new(&from.resource, &object?)?,
-    };
-    if object.selector().is_empty() {
-        return Ok(object);
+/// Explains a pod or workload from which no connection can start.
+async fn without_address(
+    api: &dyn Api,
+    client: &dyn Subject,
+    to: &Destination,
+    now: Timestamp,
+) -> Connection {
+    let summary = "the client has no running pod with an address";
+    let mut inquiry = Inquiry::new(api, now);
+    let mut causes = inquiry.follow(client).await;
+    let cause = Cause::problem(Code::Unreachable, summary);
+    causes.push(cause.advise("Name a running pod with --from"));
+    Connection {
+        answer: answer(inquiry, client, summary.to_owned(), causes).await,
+        to: to.to_string(),
+        steps: Vec::new(),
     }
-    let path = Resource::POD
-        .collection(object.namespace())
-        .labels(&object.selector());
-    for pod in &api.list(&path).await?.items {
-        let pod = Document::new(&Resource::POD, pod)?;
-        if !pod.is_deleted() && !addresses(&pod).is_empty() {
-            return Ok(pod);
+}
+
+async fn answer(
+    mut inquiry: Inquiry<'_>,
+    client: &dyn Subject,
+    summary: String,
+    mut causes: Vec<Cause>,
+) -> Answer {
+    super::advice::review(&mut inquiry, &mut causes).await;
+    let link = client.link();
+    let causes = under(&link, causes);
+    Answer::new(link, summary, causes, inquiry.into_not_checked())
+}
+
+fn has_address(pod: &Pod) -> bool {
+    pod.held_ips().next().is_some()
+}
+
+/// The pod, or a pod of the workload that has an address.
+async fn client(api: &dyn Api, from: &Document) -> Result<Option<Pod>, ApiError> {
+    if from.resource == Resource::POD {
+        return from.object.decode().map(Some);
+    }
+    let query = pod_query(from)?;
+    if query.is_empty() {
+        return Ok(None);
+    }
+    let path = Resource::POD.collection(from.namespace()).labels(&query);
+    for object in &api.list(&path).await?.items {
+        let pod: Pod = object.decode()?;
+        if !pod.is_deleting() && has_address(&pod) {
+            return Ok(Some(pod));
         }
     }
-    Ok(object)
+    Ok(None)
+}
+
+/// `spec.selector` of any kind, as a query; empty if it has none.
+fn pod_query(workload: &Document) -> Result<String, ApiError> {
+    #[derive(Deserialize)]
+    struct Selecting<T> {
+        spec: Option<Spec<T>>,
+    }
+    #[derive(Deserialize)]
+    struct Spec<T> {
+        selector: Option<T>,
+    }
+    // The kinds of the core group select with plain labels.
+    if workload.resource.group.is_empty() {
+        let Selecting::<Labels> { spec } = workload.object.parse()?;
+        return Ok(pairs(
+            &spec.and_then(|spec| spec.selector).unwrap_or_default(),
+        ));
+    }
+    let Selecting::<LabelSelector> { spec } = workload.object.parse()?;
+    Ok(selector(spec.and_then(|spec| spec.selector).as_ref()).to_string())
 }
 
 /// Adds to the error for a missing pod that a workload has its name.
@@ -108,7 +173,7 @@ fn page(node: &str, name: &str) -> ApiPath {
 /// The state of one question.
 struct Walk<'a> {
     inquiry: Inquiry<'a>,
-    client: Document,
+    client: &'a Pod,
     to: &'a Destination,
     /// Those that have resolved its name.
     nameservers: Vec<IpAddr>,
@@ -118,19 +183,11 @@ struct Walk<'a> {
 
 impl Walk<'_> {
     fn node(&self) -> String {
-        text(&self.client["spec"]["nodeName"]).to_owned()
+        self.client.node_name().to_owned()
     }
 
     /// Returns the summary.
     async fn run(&mut self) -> String {
-        if addresses(&self.client).is_empty() {
-            let summary = "the client has no running pod with an address";
-            self.causes = self.inquiry.follow(&self.client).await;
-            let cause = Cause::problem(Code::Unreachable, summary);
-            self.causes
-                .push(cause.advise("Name a running pod with --from"));
-            return summary.to_owned();
-        }
         let Some(resolved) = self.resolve().await else {
             return self.early_summary();
         };
@@ -231,18 +288,13 @@ impl Walk<'_> {
         }
         let found = self
             .inquiry
-            .get(&Resource::NODE, "", node, Need::Detail)
+            .get::<Node>("", node, Need::Detail)
             .await
             .found();
         let causes = match &found {
-            Some(it) if it.condition("Ready")["status"] != "True" => self.inquiry.follow(it).await,
+            Some(it) if !it.is_ready() => self.inquiry.follow(it).await,
             _ => Vec::new(),
         };
-        let reason = if error.is_not_found() && found.is_some() {
-            format!("the agent of node {node} is too old to report it")
-        } else {
-            format!("failed to ask node {node}: {error}")
-        };
-        (reason, causes)
+        (format!("failed to ask node {node}: {error}"), causes)
     }
 }

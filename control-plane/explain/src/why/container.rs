@@ -1,13 +1,14 @@
 //! Containers that cannot start, or that exit.
 
-use pintle_kube_types::lookup::{items, text};
+use k8s_openapi::api::core::v1::{Node, Pod, ResourceRequirements};
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 use pintle_rest::Resource;
 
-use super::document::{Document, has_ended, number, plain};
+use super::document::Subject as _;
 use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
-use super::symptom::Container;
+use super::symptom::{Container, each_container};
 use super::words::{count, duration, shorten};
 use super::{Cause, Code, Severity, optional, probe, references};
 
@@ -32,11 +33,12 @@ const UNFILTERED: [&str; 8] = [
 /// A container that waits for something other than its turn.
 pub(super) async fn blocked(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
 ) -> Cause {
-    let waiting = &container.status["state"]["waiting"];
-    let (reason, message) = (text(&waiting["reason"]), text(&waiting["message"]));
+    let waiting = container.state().waiting.or_zero();
+    let reason = waiting.reason.or_zero();
+    let message = waiting.message.or_zero();
     if reason.contains("Image") {
         return pull(inquiry, pod, container, reason, message).await;
     }
@@ -56,7 +58,7 @@ pub(super) async fn blocked(
             "Set securityContext.runAsUser to a UID other than 0",
         )
     } else if reason::NO_CDI_DEVICES.is_in(message) {
-        let node = text(&pod["spec"]["nodeName"]);
+        let node = pod.node_name();
         let cause = cause.advise(format!("Check that the device's driver has written a CDI spec to one of cdiSpecDirs on node {node}"));
         if message.contains("nvidia.com/gpu=") {
             cause.advise("For NVIDIA's, run `nvidia-ctk cdi generate --output=/var/run/cdi/nvidia.yaml` there")
@@ -72,12 +74,12 @@ pub(super) async fn blocked(
 
 pub(super) async fn pull(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
     reason: &str,
     message: &str,
 ) -> Cause {
-    let image = text(&container.spec["image"]);
+    let image = container.spec.image.or_zero();
     let summary = format!(
         "image {image} of container {} cannot be pulled",
         container.name
@@ -87,7 +89,7 @@ pub(super) async fn pull(
     let secrets = events
         .iter()
         .find(|it| it.reason == "FailedToRetrieveImagePullSecret");
-    let node = text(&pod["spec"]["nodeName"]);
+    let node = pod.node_name();
     let [error, peers] = reason::PULL_PEERS.find(error).unwrap_or([error, ""]);
     let cause = Cause::problem(Code::ImagePull, summary)
         .shared(image)
@@ -124,7 +126,7 @@ pub(super) async fn pull(
     } else if secrets.is_some() {
         cause.advise("Create the missing pull Secret in the pod's namespace")
     } else if is_denied || says(&["unauthorized", "denied", "forbidden", "credentials"]) {
-        let change = if items(&pod["spec"]["imagePullSecrets"]).is_empty() {
+        let change = if pod.spec.or_zero().image_pull_secrets.or_zero().is_empty() {
             "Correct the image's name, or add imagePullSecrets"
         } else {
             "Correct the image's name, or the credentials in its imagePullSecrets"
@@ -139,18 +141,16 @@ pub(super) async fn pull(
 /// Adds the step for an image that the pod's node has, and that only the pull policy keeps from being used.
 async fn already_on_node(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
     cause: Cause,
 ) -> Cause {
-    if container.spec["imagePullPolicy"] != "Always" {
+    if container.spec.image_pull_policy.or_zero() != "Always" {
         return cause;
     }
-    let (name, image) = (
-        text(&pod["spec"]["nodeName"]),
-        text(&container.spec["image"]),
-    );
-    let node = inquiry.get(&Resource::NODE, "", name, Need::Detail).await;
+    let name = pod.node_name();
+    let image = container.spec.image.or_zero();
+    let node = inquiry.get::<Node>("", name, Need::Detail).await;
     if !node
         .found()
         .is_some_and(|node| optional::has_image(&node, image))
@@ -190,15 +190,11 @@ fn peer_advice(error: &str, node: &str) -> Option<String> {
 }
 
 /// A container that has exited and should not have.
-pub(super) async fn exits(
-    inquiry: &mut Inquiry<'_>,
-    pod: &Document,
-    container: Container<'_>,
-) -> Cause {
+pub(super) async fn exits(inquiry: &mut Inquiry<'_>, pod: &Pod, container: Container<'_>) -> Cause {
     let (name, exit) = (container.name, container.last_exit());
-    let code = number(&exit["exitCode"]);
-    if exit["reason"] == "StartError" {
-        let message = text(&exit["message"]);
+    let code = exit.exit_code;
+    if exit.reason.or_zero() == "StartError" {
+        let message = exit.message.or_zero();
         if reason::LIMIT_TOO_LOW.is_in(message) {
             return out_of_memory(pod, container, Severity::Problem, "cannot start").fact(message);
         }
@@ -213,7 +209,7 @@ pub(super) async fn exits(
             "Correct the container's command, image or mounts",
         );
     }
-    if container.was_lost() && has_ended(pod) {
+    if container.was_lost() && pod.has_ended() {
         let summary = format!("container {name} was lost with its sandbox, as when a node reboots");
         return Cause::problem(Code::ContainerFailed, summary)
             .fact(last_exit(inquiry, container))
@@ -222,7 +218,7 @@ pub(super) async fn exits(
                 pod.kubectl("delete", &[]),
             );
     }
-    let cause = if exit["reason"] == "OOMKilled" {
+    let cause = if exit.reason.or_zero() == "OOMKilled" {
         let events = inquiry.events(pod, Need::Detail).await;
         let by_node = (events.iter()).find(|it| it.reason == "OOMKilling" && it.container == name);
         out_of_memory(pod, container, Severity::Problem, "was killed")
@@ -234,7 +230,7 @@ pub(super) async fn exits(
     } else if container.is_init {
         let summary = format!("init container {name} exits with code {code}");
         Cause::problem(Code::InitContainerFailed, summary)
-    } else if has_ended(pod) || pod["spec"]["restartPolicy"] == "Never" {
+    } else if pod.has_ended() || pod.spec.or_zero().restart_policy.or_zero() == "Never" {
         let summary = format!("container {name} exited with code {code}");
         Cause::problem(Code::ContainerFailed, summary)
     } else {
@@ -252,8 +248,8 @@ pub(super) async fn exits(
         }
     };
     let mut cause = cause.fact(last_exit(inquiry, container));
-    if !text(&exit["message"]).is_empty() {
-        cause = cause.fact(format!("termination message: {}", text(&exit["message"])));
+    if !exit.message.or_zero().is_empty() {
+        cause = cause.fact(format!("termination message: {}", exit.message.or_zero()));
     }
     with_log(inquiry, pod, container, container.is_running(), cause).await
 }
@@ -261,11 +257,10 @@ pub(super) async fn exits(
 /// The cause, if the node stopped the container's last run because its postStart hook failed.
 async fn failed_hook(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
 ) -> Option<Cause> {
-    let looks_stopped = matches!(number(&container.last_exit()["exitCode"]), 0 | 137 | 143);
-    if container.spec["lifecycle"]["postStart"].is_null() || !looks_stopped {
+    if !container.has_post_start() || !container.looks_stopped() {
         return None;
     }
     let events = inquiry.events(pod, Need::Detail).await;
@@ -274,7 +269,7 @@ async fn failed_hook(
             && event.container == container.name
             && event.age < references::CURRENT_EVENT
     })?;
-    let code = if has_ended(pod) {
+    let code = if pod.has_ended() {
         Code::ContainerFailed
     } else {
         Code::CrashLoop
@@ -287,17 +282,16 @@ async fn failed_hook(
     Some(fix(cause, pod, "Correct lifecycle.postStart"))
 }
 
-fn out_of_memory(
-    pod: &Document,
-    container: Container<'_>,
-    severity: Severity,
-    outcome: &str,
-) -> Cause {
+/// The memory limit as it is written.
+pub(super) fn memory_limit(resources: &ResourceRequirements) -> Option<&str> {
+    Some(&resources.limits.as_ref()?.get("memory")?.0)
+}
+
+fn out_of_memory(pod: &Pod, container: Container<'_>, severity: Severity, outcome: &str) -> Cause {
     let name = container.name;
     // A limit of zero is no limit.
-    let [own, shared] = [&container.spec["resources"], &pod["spec"]["resources"]]
-        .map(|it| &it["limits"]["memory"])
-        .map(|it| (!it.is_null() && it != "0").then(|| plain(it)));
+    let [own, shared] = [&container.spec.resources, &pod.spec.or_zero().resources]
+        .map(|resources| memory_limit(resources.or_zero()).filter(|limit| *limit != "0"));
     let summary = format!("container {name} {outcome} for lack of memory");
     let mut cause = Cause::new(Code::OutOfMemory, severity, summary);
     for (owner, limit) in [("its", &own), ("the pod's", &shared)] {
@@ -314,7 +308,7 @@ fn out_of_memory(
         (Some(_), _) => format!("Raise resources.limits.memory of container {name}"),
         (None, Some(_)) => "Raise spec.resources.limits.memory of the pod".to_owned(),
         (None, None) => {
-            let node = text(&pod["spec"]["nodeName"]);
+            let node = pod.node_name();
             cause = cause.fact(format!(
                 "it has no memory limit, so the memory of node {node} ran out"
             ));
@@ -325,15 +319,16 @@ fn out_of_memory(
 }
 
 /// The running containers that their node reports over their memory limit, without killing them.
-pub(super) async fn over_limit(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
-    let has_limit = |owner: &serde_json::Value| !owner["resources"]["limits"]["memory"].is_null();
-    if !has_limit(&pod["spec"]) && !super::document::containers(pod).any(has_limit) {
+pub(super) async fn over_limit(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
+    let of_containers = pod.all_containers().map(|spec| &spec.resources);
+    let has_limit = (of_containers.chain([&pod.spec.or_zero().resources]))
+        .any(|resources| memory_limit(resources.or_zero()).is_some());
+    if !has_limit {
         return Vec::new();
     }
     let events = inquiry.events(pod, Need::Detail).await;
-    let over = super::document::containers(pod).filter_map(|spec| {
-        let container = Container::of(pod, text(&spec["name"]));
-        let started = super::document::time(&container.status["state"]["running"]["startedAt"])?;
+    let over = each_container(pod).filter_map(|container| {
+        let started = container.running_since()?;
         let since = inquiry.age(Some(started)).min(OVER_LIMIT);
         let event = events.iter().find(|it| {
             it.reason == "MemoryLimitExceeded" && it.container == container.name && it.age <= since
@@ -354,8 +349,8 @@ pub(super) async fn over_limit(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec
 
 fn last_exit(inquiry: &Inquiry<'_>, container: Container<'_>) -> String {
     let exit = container.last_exit();
-    let code = number(&exit["exitCode"]);
-    let meaning = match (text(&exit["reason"]), code) {
+    let code = exit.exit_code;
+    let meaning = match (exit.reason.or_zero(), code) {
         ("Error", 126) => "not executable",
         ("Error", 127) => "command not found",
         ("Error", 134) => "SIGABRT",
@@ -368,16 +363,16 @@ fn last_exit(inquiry: &Inquiry<'_>, container: Container<'_>) -> String {
     let ran = ran.map(|it| format!(", after running for {it}"));
     format!(
         "last exit: code {code} ({meaning}) {}{}; {}",
-        inquiry.ago(&exit["finishedAt"]),
+        inquiry.ago(container.last_finished()),
         ran.unwrap_or_default(),
-        count(number(&container.status["restartCount"]), "restart"),
+        count(container.status.restart_count, "restart"),
     )
 }
 
 /// A container that is ready again after a restart.
-pub(super) fn restarted(inquiry: &Inquiry<'_>, pod: &Document, container: Container<'_>) -> Cause {
+pub(super) fn restarted(inquiry: &Inquiry<'_>, pod: &Pod, container: Container<'_>) -> Cause {
     let name = container.name;
-    let cause = if container.last_exit()["reason"] == "OOMKilled" {
+    let cause = if container.last_exit().reason.or_zero() == "OOMKilled" {
         out_of_memory(pod, container, Severity::Note, "was killed")
     } else {
         Cause::note(
@@ -393,7 +388,7 @@ pub(super) fn restarted(inquiry: &Inquiry<'_>, pod: &Document, container: Contai
 
 pub(super) async fn initializing(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
 ) -> Cause {
     let summary = format!("init container {} has not finished", container.name);
@@ -409,7 +404,7 @@ pub(super) async fn initializing(
 /// Adds the end of the log of the container's newest run, or of the one before, and the command that shows it all.
 pub(super) async fn with_log(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
     previous: bool,
     mut cause: Cause,
@@ -447,15 +442,13 @@ pub(super) async fn with_log(
 }
 
 /// Names the default seccomp filter, which Kubernetes lacks, if the container runs under it and reports EPERM.
-fn with_seccomp_hint(cause: Cause, pod: &Document, container: Container<'_>) -> Cause {
-    let contexts = [
-        &container.spec["securityContext"],
-        &pod["spec"]["securityContext"],
-    ];
-    let has_default = contexts
-        .iter()
-        .all(|it| it["seccompProfile"].is_null() && it["privileged"] != true);
-    let message = text(&container.last_exit()["message"]);
+fn with_seccomp_hint(cause: Cause, pod: &Pod, container: Container<'_>) -> Cause {
+    let own = container.spec.security_context.or_zero();
+    let shared = pod.spec.or_zero().security_context.or_zero();
+    let has_default = own.seccomp_profile.is_none()
+        && shared.seccomp_profile.is_none()
+        && own.privileged != Some(true);
+    let message = container.last_exit().message.or_zero();
     let lines = cause.log.iter().map(String::as_str).chain([message]);
     let is_refused = lines.map(str::to_lowercase).any(|line| {
         let has_word = |words: &[&str]| {

@@ -1,31 +1,31 @@
 //! What holds the deletion of an object: finalizers, dependents, and the content of a namespace.
 
+use k8s_openapi::api::core::v1::{
+    Namespace, PersistentVolume, PersistentVolumeClaim, Pod, Service,
+};
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use pintle_kube_types::access::ConditionFields;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims;
-use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{
     ATTRIBUTES_CLASS_PROTECTION, CLAIM_PROTECTION, LOCAL_FINALIZER, LOCAL_NODE, VOLUME_PROTECTION,
+    pod_claims,
 };
 use pintle_kube_types::volume_move::{MOVE_NODES, other_nodes};
 use pintle_reason as reason;
 use pintle_rest::{Object, Resource};
+use serde::Deserialize;
 use serde_json::json;
 
 use super::advice::Change;
-use super::document::{Document, describe, has_ended, time};
+use super::definition::Definition;
+use super::document::{AnyStatus, Document, Subject, describe};
 use super::inquiry::{Event, Inquiry, Need};
 use super::symptom::DELETION_SLACK;
 use super::words::{duration, kubectl, some};
-use super::{
-    Cause, Code, Finding, Link, Severity, admission, devices, generic, is_explained, storage,
-};
-
-const API_SERVICE: Resource = Resource::new(
-    "apiregistration.k8s.io",
-    "v1",
-    "apiservices",
-    "APIService",
-    false,
-);
+use super::{Cause, Code, Finding, Link, Severity, admission, devices, generic, is_explained};
 
 const CRD_CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
@@ -33,8 +33,8 @@ const CRD_CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 const MAX_REMAINING: usize = 3;
 
 /// Seconds since the deletion was due, and how that bears on the verdict.
-fn overdue(inquiry: &Inquiry<'_>, object: &Document) -> (i64, Severity) {
-    match inquiry.age(time(&object["metadata"]["deletionTimestamp"])) {
+fn overdue(inquiry: &Inquiry<'_>, object: &dyn Subject) -> (i64, Severity) {
+    match inquiry.age(object.deleted()) {
         age @ ..=DELETION_SLACK => (age, Severity::Progressing),
         age => (age, Severity::Problem),
     }
@@ -43,28 +43,36 @@ fn overdue(inquiry: &Inquiry<'_>, object: &Document) -> (i64, Severity) {
 /// Any object but a pod.
 pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Finding {
     let mut causes = finalizers(inquiry, object).await;
-    if object.resource == Resource::NAMESPACE {
-        causes.extend(content(inquiry, object).await);
+    if object.resource == Resource::NAMESPACE
+        && let Some(namespace) = inquiry.decode(&object.object)
+    {
+        causes.extend(content(inquiry, &namespace).await);
     }
     if !is_explained(&causes) {
-        let conditions = items(&object["status"]["conditions"]).iter();
+        let state = inquiry.parse::<AnyStatus>(object);
+        let conditions = state.iter().flat_map(AnyStatus::conditions);
+        let holding = conditions.filter(|condition| condition.is_true());
         let cause = Cause::progressing(Code::Terminating, "it is being deleted");
-        causes.push(cause.facts(conditions.filter(|it| it["status"] == "True").map(describe)));
+        causes.push(cause.facts(holding.map(|condition| describe(condition))));
     }
     let age = duration(overdue(inquiry, object).0);
     Finding::new(format!("Terminating for {age}"), causes)
 }
 
-pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
+pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
     let (age, severity) = overdue(inquiry, pod);
-    let node = text(&pod["spec"]["nodeName"]);
-    if node.is_empty() || has_ended(pod) {
-        let causes = finalizers(inquiry, pod).await;
+    let node = pod.node_name();
+    if (node.is_empty() || pod.has_ended())
+        && let Some(document) = inquiry.document(pod)
+    {
+        let causes = finalizers(inquiry, &document).await;
         if !causes.is_empty() {
             return causes;
         }
     }
-    let disruption = describe(pod.condition("DisruptionTarget"));
+    let disruption = pod
+        .condition("DisruptionTarget")
+        .map_or_default(|condition| describe(condition));
     if severity == Severity::Progressing {
         let cause = Cause::progressing(Code::Terminating, "the pod is being stopped");
         return vec![
@@ -95,114 +103,145 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
 async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> {
     let (age, severity) = overdue(inquiry, object);
     let mut causes = Vec::new();
-    for (index, finalizer) in items(&object["metadata"]["finalizers"]).iter().enumerate() {
-        let name = text(finalizer);
+    for (index, name) in object.finalizers().iter().enumerate() {
         let summary = format!("finalizer {name} blocks the deletion of {}", object.link());
         let cause = Cause::new(Code::Finalizer, severity, summary)
             .fact(format!("the deletion has been due for {}", duration(age)));
-        match name {
-            CLAIM_PROTECTION => causes.extend(claim_in_use(inquiry, object, cause).await),
-            device_claims::FINALIZER if object.resource == Resource::RESOURCE_CLAIM => {
-                causes.extend(devices::in_use(inquiry, object, cause).await);
-            }
-            VOLUME_PROTECTION => {
-                let claim = &object["spec"]["claimRef"];
-                let link = Link::new(
-                    "PersistentVolumeClaim",
-                    text(&claim["namespace"]),
-                    text(&claim["name"]),
-                );
-                let command = kubectl(&["delete", &link.to_string()], &link.namespace, &[]);
-                let cause = cause.fact(format!(
-                    "the volume is bound to claim {}/{}",
-                    link.namespace, link.name
-                ));
-                causes.push(
-                    cause
-                        .at(link)
-                        .step("If its data is no longer needed, delete the claim", command)
-                        .requires("its data is no longer needed"),
-                );
-            }
-            CRD_CLEANUP if object.kind() == "CustomResourceDefinition" => {
-                causes.extend(custom_resources(inquiry, object, cause).await);
-            }
-            ATTRIBUTES_CLASS_PROTECTION => causes.push(cause.step(
-                "Pintle removes it once no claim or volume uses the class; list them",
-                kubectl(&["get", "pvc,pv", "-A"], "", &[]),
-            )),
-            "networking.k8s.io/service-cidr-finalizer" => {
-                causes.push(addresses_in_use(inquiry, object, cause).await);
-            }
-            "foregroundDeletion" => {
-                let found = generic::dependents(inquiry, object).await;
-                if is_explained(&found) {
-                    causes.extend(found);
-                } else {
-                    causes.push(cause.advise(
-                        "Look for objects whose ownerReferences name it; they are deleted first",
-                    ));
-                }
-            }
-            _ => {
-                let path = format!("/metadata/finalizers/{index}");
-                let patch = json!([{"op": "test", "path": path, "value": name}, {"op": "remove", "path": path}]);
-                let command = object.kubectl("patch", &["--type=json", "-p", &patch.to_string()]);
-                let annotations = &object["metadata"]["annotations"];
-                let advice = match annotations[LOCAL_NODE].as_str() {
-                    Some(node) if name == LOCAL_FINALIZER => {
-                        match other_nodes(text(&annotations[MOVE_NODES]), node).first() {
-                            Some(other) => format!(
-                                "Check node {other}, which must delete its copy from a move, and needs Pintle 0.7 for that"
-                            ),
-                            None => format!("Check node {node}, which must delete the data"),
-                        }
-                    }
-                    _ => "Check that the controller of this finalizer runs, and read its log"
-                        .to_owned(),
-                };
-                let cause = cause
-                    .facts(manager(object, name).map(|it| format!("the finalizer was set by {it}")))
-                    .advise(advice)
-                    .step("Only if it is permanently gone, skip its cleanup", command)
-                    .requires("the controller of the finalizer is gone for good");
-                causes.push(if object.resource == Resource::PERSISTENT_VOLUME_CLAIM {
-                    cause.changes(Change::delete_claim(object))
-                } else {
-                    cause
-                });
-            }
-        }
+        let found = finalizer(inquiry, object, index, cause.clone()).await;
+        causes.extend(found.unwrap_or_else(|| vec![cause]));
     }
     causes
 }
 
+/// What holds the finalizer at `index`; `None` if the object cannot be decoded.
+async fn finalizer(
+    inquiry: &mut Inquiry<'_>,
+    object: &Document,
+    index: usize,
+    cause: Cause,
+) -> Option<Vec<Cause>> {
+    let json = &object.object;
+    Some(match (object.finalizers()[index].as_str(), object.kind()) {
+        (CLAIM_PROTECTION, "PersistentVolumeClaim") => {
+            let claim = inquiry.decode(json)?;
+            claim_in_use(inquiry, &claim, cause).await
+        }
+        (device_claims::FINALIZER, _) if object.resource == Resource::RESOURCE_CLAIM => {
+            let claim = inquiry.decode(json)?;
+            devices::in_use(inquiry, &claim, cause).await
+        }
+        (VOLUME_PROTECTION, "PersistentVolume") => {
+            vec![volume_in_use(&inquiry.decode(json)?, cause)]
+        }
+        (CRD_CLEANUP, "CustomResourceDefinition") => {
+            custom_resources(inquiry, object, cause).await?
+        }
+        (ATTRIBUTES_CLASS_PROTECTION, _) => vec![cause.step(
+            "Pintle removes it once no claim or volume uses the class; list them",
+            kubectl(&["get", "pvc,pv", "-A"], "", &[]),
+        )],
+        ("networking.k8s.io/service-cidr-finalizer", "ServiceCIDR") => {
+            let service_cidr = inquiry.decode(json)?;
+            vec![addresses_in_use(inquiry, &service_cidr, cause).await]
+        }
+        ("foregroundDeletion", _) => {
+            let found = generic::dependents(inquiry, object).await;
+            if is_explained(&found) {
+                found
+            } else {
+                vec![cause.advise(
+                    "Look for objects whose ownerReferences name it; they are deleted first",
+                )]
+            }
+        }
+        (name, _) => {
+            let manager = manager(inquiry, object, name);
+            let cause =
+                cause.facts(manager.map(|manager| format!("the finalizer was set by {manager}")));
+            vec![left_to_controller(object, index, name, cause)]
+        }
+    })
+}
+
+/// Adds the steps for a finalizer that only its controller can explain.
+fn left_to_controller(object: &Document, index: usize, name: &str, cause: Cause) -> Cause {
+    let path = format!("/metadata/finalizers/{index}");
+    let patch =
+        json!([{"op": "test", "path": path, "value": name}, {"op": "remove", "path": path}]);
+    let command = object.kubectl("patch", &["--type=json", "-p", &patch.to_string()]);
+    let advice = match object.annotation(LOCAL_NODE) {
+        Some(node) if name == LOCAL_FINALIZER => {
+            match other_nodes(object.annotation(MOVE_NODES).unwrap_or_default(), node).first() {
+                Some(other) => format!(
+                    "Check node {other}, which must delete its copy from a move, and needs Pintle 0.7 for that"
+                ),
+                None => format!("Check node {node}, which must delete the data"),
+            }
+        }
+        _ => "Check that the controller of this finalizer runs, and read its log".to_owned(),
+    };
+    let cause = cause
+        .advise(advice)
+        .step("Only if it is permanently gone, skip its cleanup", command)
+        .requires("the controller of the finalizer is gone for good");
+    if object.resource == Resource::PERSISTENT_VOLUME_CLAIM {
+        cause.changes(Change::delete_claim(object))
+    } else {
+        cause
+    }
+}
+
+fn volume_in_use(volume: &PersistentVolume, cause: Cause) -> Cause {
+    let claim = volume.spec.or_zero().claim_ref.or_zero();
+    let link = Link::new(
+        "PersistentVolumeClaim",
+        claim.namespace.or_zero(),
+        claim.name.or_zero(),
+    );
+    let command = kubectl(&["delete", &link.to_string()], &link.namespace, &[]);
+    cause
+        .fact(format!(
+            "the volume is bound to claim {}/{}",
+            link.namespace, link.name
+        ))
+        .at(link)
+        .step("If its data is no longer needed, delete the claim", command)
+        .requires("its data is no longer needed")
+}
+
 /// The field manager that owns a finalizer.
-fn manager<'a>(object: &'a Document, finalizer: &str) -> Option<&'a str> {
+fn manager(inquiry: &mut Inquiry<'_>, object: &Document, finalizer: &str) -> Option<String> {
+    // A document's own metadata leaves out `managedFields`.
+    #[derive(Deserialize)]
+    struct Managed {
+        metadata: ObjectMeta,
+    }
+    let Managed { metadata } = inquiry.parse(object)?;
     let key = format!("v:\"{finalizer}\"");
-    let mut entries = items(&object["metadata"]["managedFields"]).iter();
-    let entry = entries.find(|it| !it["fieldsV1"]["f:metadata"]["f:finalizers"][&key].is_null())?;
-    entry["manager"].as_str()
+    let entry = metadata.managed_fields?.into_iter().find(|entry| {
+        let fields = entry.fields_v1.as_ref();
+        fields.is_some_and(|fields| !fields.0["f:metadata"]["f:finalizers"][&key].is_null())
+    })?;
+    entry.manager
 }
 
 async fn addresses_in_use(
     inquiry: &mut Inquiry<'_>,
-    service_cidr: &Document,
+    service_cidr: &ServiceCIDR,
     cause: Cause,
 ) -> Cause {
-    let cidrs = items(&service_cidr["spec"]["cidrs"]).iter();
+    let cidrs = service_cidr.spec.or_zero().cidrs.or_zero().iter();
     let cidrs: Vec<_> = cidrs
-        .filter_map(|it| pintle_kube_types::cidr::parse(text(it)))
+        .filter_map(|cidr| pintle_kube_types::cidr::parse(cidr))
         .collect();
     let is_inside = |address: std::net::IpAddr| cidrs.iter().any(|it| it.contains(&address));
     let services = inquiry
-        .all(&Resource::SERVICE, "", Need::Detail)
+        .all::<Service>("", Need::Detail)
         .await
         .map(|mut all| {
-            all.retain(|it| {
-                items(&it["spec"]["clusterIPs"])
-                    .iter()
-                    .any(|it| text(it).parse().is_ok_and(is_inside))
+            all.retain(|service| {
+                let mut addresses = service.spec.or_zero().cluster_ips.or_zero().iter();
+                addresses.any(|address| address.parse().is_ok_and(is_inside))
             });
             let names = all
                 .iter()
@@ -214,7 +253,11 @@ async fn addresses_in_use(
     )
 }
 
-async fn claim_in_use(inquiry: &mut Inquiry<'_>, claim: &Document, cause: Cause) -> Vec<Cause> {
+async fn claim_in_use(
+    inquiry: &mut Inquiry<'_>,
+    claim: &PersistentVolumeClaim,
+    cause: Cause,
+) -> Vec<Cause> {
     let path = Resource::POD.collection(claim.namespace());
     let pods = inquiry
         .list(&Resource::POD, &path, Need::Detail)
@@ -222,21 +265,18 @@ async fn claim_in_use(inquiry: &mut Inquiry<'_>, claim: &Document, cause: Cause)
         .unwrap_or_default();
     let mut users = Vec::new();
     for object in pods.iter() {
-        let uses = |pod: &Document| {
-            !text(&pod["spec"]["nodeName"]).is_empty()
-                && storage::claim_names(pod)
-                    .iter()
-                    .any(|(name, _)| name == claim.name())
+        let uses = |pod: &Pod| {
+            !pod.node_name().is_empty() && pod_claims(pod).any(|(_, name)| name == claim.name())
         };
-        users.extend(inquiry.decode(&Resource::POD, object).filter(uses));
+        users.extend(inquiry.decode::<Pod>(object).filter(uses));
     }
     let cause = cause.facts((!users.is_empty()).then(|| {
         format!(
             "pods that use the claim: {}",
-            some(users.iter().map(Document::name))
+            some(users.iter().map(Pod::name))
         )
     }));
-    if let Some(pod) = users.iter().find(|pod| !pod.is_deleted()) {
+    if let Some(pod) = users.iter().find(|pod| !pod.is_deleting()) {
         let advice = "To let the deletion finish, delete those pods";
         let cause = super::restart::keep_data(inquiry, claim, cause).await;
         return vec![
@@ -256,16 +296,17 @@ async fn claim_in_use(inquiry: &mut Inquiry<'_>, claim: &Document, cause: Cause)
 }
 
 /// What remains in a terminating namespace, according to its conditions.
-async fn content(inquiry: &mut Inquiry<'_>, namespace: &Document) -> Vec<Cause> {
+async fn content(inquiry: &mut Inquiry<'_>, namespace: &Namespace) -> Vec<Cause> {
     let mut causes = Vec::new();
-    let holds = |type_| Some(namespace.condition(type_)).filter(|it| it["status"] == "True");
+    let holds = |type_| namespace.true_condition(type_);
     if let Some(condition) = holds("NamespaceDeletionDiscoveryFailure") {
         let services = inquiry
-            .all(&API_SERVICE, "", Need::Detail)
+            .all::<APIService>("", Need::Detail)
             .await
             .unwrap_or_default();
         for service in &services {
-            if service.condition("Available")["status"] == "False" {
+            let available = service.condition("Available");
+            if available.is_some_and(ConditionFields::is_false) {
                 causes.extend(inquiry.follow(service).await);
             }
         }
@@ -291,7 +332,7 @@ async fn content(inquiry: &mut Inquiry<'_>, namespace: &Document) -> Vec<Cause> 
                 .advise("Fix the cause given in the message"),
         );
     }
-    let remaining = holds("NamespaceContentRemaining").map_or("", |it| text(&it["message"]));
+    let remaining = holds("NamespaceContentRemaining").map_or("", ConditionFields::message);
     let list = reason::CONTENT_REMAINS.last(remaining).unwrap_or_default();
     let kinds: Vec<&str> = (list.split(", "))
         .filter_map(|it| Some(reason::INSTANCES.first(it)?.trim_end_matches('.')))
@@ -299,7 +340,8 @@ async fn content(inquiry: &mut Inquiry<'_>, namespace: &Document) -> Vec<Cause> 
     for kind in kinds {
         // Listing Secrets would fetch their data.
         if kind == "secrets" {
-            let finalizers = holds("NamespaceFinalizersRemaining").map(describe);
+            let finalizers =
+                holds("NamespaceFinalizersRemaining").map(|condition| describe(condition));
             let command = kubectl(&["get", "secrets"], namespace.name(), &[]);
             let cause = Cause::new(
                 Code::Finalizer,
@@ -353,9 +395,8 @@ async fn remaining_objects(
     };
     let mut causes = Vec::new();
     for object in objects.iter().take(limit) {
-        if let Some(object) = inquiry.decode(resource, object) {
-            causes.extend(inquiry.follow(&object).await);
-        }
+        let document = Document::new(resource, object.clone());
+        causes.extend(inquiry.follow(&document).await);
     }
     if objects.len() > limit {
         let what = format!("{} more {}", objects.len() - limit, resource.plural);
@@ -367,35 +408,28 @@ async fn remaining_objects(
 /// What keeps the API from deleting the objects of a terminating CRD.
 async fn custom_resources(
     inquiry: &mut Inquiry<'_>,
-    definition: &Document,
+    object: &Document,
     cause: Cause,
-) -> Vec<Cause> {
-    let spec = &definition["spec"];
-    let mut causes = admission::conversion(inquiry, definition).await;
-    // The storage version is the least likely to need the conversion webhook.
-    let version = items(&spec["versions"])
-        .iter()
-        .filter(|it| it["served"] == true)
-        .max_by_key(|it| it["storage"] == true);
-    if let Some(version) = version {
-        let resource = Resource {
-            group: text(&spec["group"]).to_owned().into(),
-            version: text(&version["name"]).to_owned().into(),
-            plural: text(&spec["names"]["plural"]).to_owned().into(),
-            kind: text(&spec["names"]["kind"]).to_owned().into(),
-            namespaced: spec["scope"] == "Namespaced",
-        };
+) -> Option<Vec<Cause>> {
+    let definition: Definition = inquiry.parse(object)?;
+    let mut causes = admission::conversion(inquiry, object, &definition).await;
+    if let Some(resource) = definition.resource() {
         causes.extend(remaining_objects(inquiry, &resource, "").await);
     }
     if !is_explained(&causes) {
+        let state: AnyStatus = inquiry.parse(object)?;
         let cause = cause
             .fact("Pintle removes it once all objects of this kind are deleted")
-            .fact(describe(definition.condition("Terminating")))
+            .facts(
+                state
+                    .condition("Terminating")
+                    .map(|condition| describe(condition)),
+            )
             .step(
                 "List those that remain",
-                kubectl(&["get", definition.name(), "-A"], "", &[]),
+                kubectl(&["get", object.name(), "-A"], "", &[]),
             );
         causes.push(cause);
     }
-    causes
+    Some(causes)
 }

@@ -2,12 +2,13 @@
 //!
 //! Only the host and port of a setting are ever shown.
 
-use pintle_kube_types::lookup::{entries, items, text};
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{self as core, ConfigMap, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_rest::Resource;
-use serde_json::Value;
 
 use super::connection::{self, Destination};
-use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::symptom::Container;
 use super::{Cause, Code, Severity};
@@ -55,11 +56,11 @@ struct Named {
 
 pub(super) async fn check(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     logs: &[(Container<'_>, Vec<String>)],
 ) -> Vec<Cause> {
     let mut named = Vec::new();
-    for container in items(&pod["spec"]["containers"]) {
+    for container in pod.app_containers() {
         named.extend(in_settings(inquiry, pod, container).await);
     }
     for (container, log) in logs {
@@ -101,7 +102,7 @@ pub(super) async fn check(
             inquiry.skip("further hosts that the pod names", &reason, Need::Detail);
             break;
         }
-        let answer = connection::from_pod(inquiry.api(), pod.clone(), &to, inquiry.now())
+        let answer = connection::from_pod(inquiry.api(), pod, &to, inquiry.now())
             .await
             .answer;
         if let Some(skipped) = answer.not_checked.iter().find(|it| it.required) {
@@ -146,24 +147,30 @@ async fn is_internal(inquiry: &mut Inquiry<'_>, to: &Destination) -> bool {
     }
 }
 
-async fn in_settings(inquiry: &mut Inquiry<'_>, pod: &Document, container: &Value) -> Vec<Named> {
-    let mut variables = std::collections::BTreeMap::new();
-    for source in items(&container["envFrom"]) {
-        let data = data(inquiry, pod, &source["configMapRef"]).await;
-        let prefix = text(&source["prefix"]);
-        variables.extend(
-            entries(&data).map(|(key, value)| (format!("{prefix}{key}"), text(value).to_owned())),
-        );
+async fn in_settings(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Pod,
+    container: &core::Container,
+) -> Vec<Named> {
+    let mut variables = BTreeMap::new();
+    for source in container.env_from.or_zero() {
+        let Some(reference) = &source.config_map_ref else {
+            continue;
+        };
+        let prefix = source.prefix.or_zero();
+        for (key, value) in data(inquiry, pod, &reference.name).await {
+            variables.insert(format!("{prefix}{key}"), value);
+        }
     }
-    for variable in items(&container["env"]) {
-        let source = &variable["valueFrom"]["configMapKeyRef"];
-        let data = data(inquiry, pod, source).await;
-        let value = data[text(&source["key"])]
-            .as_str()
-            .unwrap_or(text(&variable["value"]));
-        variables.insert(text(&variable["name"]).to_owned(), value.to_owned());
+    for variable in container.env.or_zero() {
+        let source = variable.value_from.as_ref();
+        let value = match source.and_then(|source| source.config_map_key_ref.as_ref()) {
+            Some(source) => data(inquiry, pod, &source.name).await.remove(&source.key),
+            None => variable.value.clone(),
+        };
+        variables.insert(variable.name.clone(), value.unwrap_or_default());
     }
-    let container_name = text(&container["name"]);
+    let container_name = &container.name;
     let mut named = Vec::new();
     for (name, value) in &variables {
         let upper = name.to_uppercase();
@@ -183,11 +190,13 @@ async fn in_settings(inquiry: &mut Inquiry<'_>, pod: &Document, container: &Valu
         let source = format!("variable {name} of container {container_name}");
         named.extend(to.map(|to| Named { to, source }));
     }
-    let words = items(&container["command"])
+    let words = container
+        .command
+        .or_zero()
         .iter()
-        .chain(items(&container["args"]));
+        .chain(container.args.or_zero());
     let words =
-        words.flat_map(|it| text(it).split(|c: char| c.is_whitespace() || "\"';|".contains(c)));
+        words.flat_map(|word| word.split(|c: char| c.is_whitespace() || "\"';|".contains(c)));
     let words = words.filter(|word| {
         !OWN_ADDRESS
             .iter()
@@ -201,16 +210,15 @@ async fn in_settings(inquiry: &mut Inquiry<'_>, pod: &Document, container: &Valu
     named
 }
 
-/// The `data` of the ConfigMap that a reference names, or null.
-async fn data(inquiry: &mut Inquiry<'_>, pod: &Document, reference: &Value) -> Value {
-    let Some(name) = reference["name"].as_str() else {
-        return Value::Null;
-    };
-    let found = inquiry
-        .get(&Resource::CONFIG_MAP, pod.namespace(), name, Need::Detail)
-        .await
-        .found();
-    found.map_or_default(|mut it| it.json["data"].take())
+/// The `data` of a ConfigMap in the pod's namespace; empty if it cannot be read.
+async fn data(inquiry: &mut Inquiry<'_>, pod: &Pod, name: &str) -> BTreeMap<String, String> {
+    let config_map = inquiry
+        .get::<ConfigMap>(pod.namespace(), name, Need::Detail)
+        .await;
+    config_map
+        .found()
+        .and_then(|found| found.data)
+        .unwrap_or_default()
 }
 
 /// The URL in a word such as `--upstream=http://web` or `jdbc:postgresql://db`. A scheme such as `s3` names no host, and

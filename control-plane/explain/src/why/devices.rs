@@ -3,85 +3,86 @@
 
 use std::collections::BTreeSet;
 
-use pintle_kube_types::device_claims::MAX_CONSUMERS;
-use pintle_kube_types::lookup::{items, text};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
+    ResourceSlice,
+};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::device_claims::{self, ClaimName, MAX_CONSUMERS};
 use pintle_reason as reason;
 use pintle_rest::Resource;
 use pintle_util::sort::CollectTree as _;
-use serde_json::Value;
 
-use super::document::{Document, find, has_ended};
+use super::document::Subject as _;
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::fix;
-use super::referent::{self, values};
+use super::referent;
 use super::words::{count, kubectl, some};
 use super::{Cause, Code, Finding, Link, refusal, under};
 
 /// Seconds that the controller may take to create or reserve a claim.
 const CONTROLLER_TIMEOUT: i64 = 30;
 
-/// The claim of an entry of the pod's `spec.resourceClaims`, if it has a name yet.
-fn claim_name<'a>(pod: &'a Document, entry: &'a Value) -> Option<&'a str> {
-    let named = entry["resourceClaimName"].as_str();
-    named.or_else(|| status_of(pod, entry)["resourceClaimName"].as_str())
+fn claim_names(pod: &Pod) -> impl Iterator<Item = &str> {
+    let claims = device_claims::of_pod(pod).into_iter();
+    claims.filter_map(|(_, name)| name.get())
 }
 
-fn status_of<'a>(pod: &'a Document, entry: &Value) -> &'a Value {
-    find(
-        &pod["status"]["resourceClaimStatuses"],
-        "name",
-        text(&entry["name"]),
-    )
+fn allocation(claim: &ResourceClaim) -> Option<&AllocationResult> {
+    claim.status.or_zero().allocation.as_ref()
 }
 
-fn claim_names(pod: &Document) -> impl Iterator<Item = &str> {
-    let entries = items(&pod["spec"]["resourceClaims"]).iter();
-    entries.filter_map(|entry| claim_name(pod, entry))
+fn is_allocated(claim: &ResourceClaim) -> bool {
+    allocation(claim).is_some()
 }
 
-fn is_allocated(claim: &Document) -> bool {
-    !claim["status"]["allocation"].is_null()
+fn results(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
+    let devices = allocation(claim).and_then(|allocation| allocation.devices.as_ref());
+    devices.map_or_default(|devices| devices.results.or_zero())
 }
 
-fn results(claim: &Document) -> &[Value] {
-    items(&claim["status"]["allocation"]["devices"]["results"])
+fn devices(claim: &ResourceClaim) -> String {
+    let all = results(claim).iter();
+    some(all.map(|result| format!("{}/{}/{}", result.driver, result.pool, result.device)))
 }
 
-fn devices(claim: &Document) -> String {
-    let path = |it: &Value| {
-        ["driver", "pool", "device"]
-            .map(|key| text(&it[key]))
-            .join("/")
-    };
-    some(results(claim).iter().map(path))
+fn reserved_for(claim: &ResourceClaim) -> &[ResourceClaimConsumerReference] {
+    claim.status.or_zero().reserved_for.or_zero()
 }
 
-fn consumers(claim: &Document) -> String {
-    let all = items(&claim["status"]["reservedFor"]).iter();
-    some(all.map(|it| format!("{}/{}", text(&it["resource"]), text(&it["name"]))))
+fn consumers(claim: &ResourceClaim) -> String {
+    let all = reserved_for(claim).iter();
+    some(all.map(|consumer| format!("{}/{}", consumer.resource, consumer.name)))
 }
 
-fn classes(claim: &Document) -> impl Iterator<Item = &str> {
-    let path = |kind| format!("spec.devices.requests.{kind}.deviceClassName");
-    let lists = ["exactly", "firstAvailable"].map(|kind| values(&claim.json, &path(kind)));
-    lists.into_iter().flatten().map(text)
+fn classes(claim: &ResourceClaim) -> Vec<&str> {
+    let mut classes = Vec::new();
+    for request in claim.spec.or_zero().devices.or_zero().requests.or_zero() {
+        let exact = request.exactly.as_ref();
+        classes.extend(exact.map(|exact| exact.device_class_name.as_str()));
+        let alternatives = request.first_available.or_zero().iter();
+        classes.extend(alternatives.map(|alternative| alternative.device_class_name.as_str()));
+    }
+    classes
 }
 
 /// What the first faulty claim of a pod keeps it waiting for, apart from the scheduler and the driver.
-pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
-    let (resource, namespace) = (Resource::RESOURCE_CLAIM, pod.namespace());
-    for entry in items(&pod["spec"]["resourceClaims"]) {
-        let name = claim_name(pod, entry);
-        let claim = match name {
-            Some(name) => inquiry.get(&resource, namespace, name, Need::Detail).await,
-            None if status_of(pod, entry).is_null() => Lookup::Missing,
-            None => continue,
+pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
+    let namespace = pod.namespace();
+    for (entry, name) in device_claims::of_pod(pod) {
+        let claim: Lookup<ResourceClaim> = match name {
+            ClaimName::Shared(name) | ClaimName::Generated(name) => {
+                inquiry.get(namespace, name, Need::Detail).await
+            }
+            ClaimName::Pending => Lookup::Missing,
+            ClaimName::NotNeeded => continue,
         };
-        let causes = match (claim, entry["resourceClaimTemplateName"].as_str()) {
+        let causes = match (claim, &entry.resource_claim_template_name) {
             (Lookup::Found(claim), _) => under(&claim.link(), unusable(inquiry, pod, &claim).await),
             (Lookup::Missing, Some(template)) => not_created(inquiry, pod, template).await,
             (Lookup::Missing, None) => {
-                let link = Link::new(&resource.kind, namespace, name.unwrap_or_default());
+                let link = Link::new("ResourceClaim", namespace, name.get().unwrap_or_default());
                 vec![referent::missing(pod, "spec.resourceClaims", link)]
             }
             (Lookup::NotChecked, _) => continue,
@@ -93,7 +94,7 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
     Vec::new()
 }
 
-async fn not_created(inquiry: &mut Inquiry<'_>, pod: &Document, template: &str) -> Vec<Cause> {
+async fn not_created(inquiry: &mut Inquiry<'_>, pod: &Pod, template: &str) -> Vec<Cause> {
     let resource = Resource::RESOURCE_CLAIM_TEMPLATE;
     if let Some(cause) =
         referent::check(inquiry, pod, "spec.resourceClaims", &resource, template).await
@@ -113,22 +114,23 @@ async fn not_created(inquiry: &mut Inquiry<'_>, pod: &Document, template: &str) 
     vec![Cause::new(Code::ClaimMissing, severity, summary).advise(advice)]
 }
 
-async fn unusable(inquiry: &mut Inquiry<'_>, pod: &Document, claim: &Document) -> Vec<Cause> {
-    let (name, node) = (claim.name(), text(&pod["spec"]["nodeName"]));
-    let reserved = &claim["status"]["reservedFor"];
+async fn unusable(inquiry: &mut Inquiry<'_>, pod: &Pod, claim: &ResourceClaim) -> Vec<Cause> {
+    let name = claim.name();
+    let node = pod.node_name();
+    let reserved = reserved_for(claim);
     let cause = |what: &str| {
         Cause::problem(
             Code::DeviceUnavailable,
             format!("ResourceClaim {name} {what}"),
         )
     };
-    let cause = if !find(reserved, "uid", &pod.meta.uid).is_null() {
+    let cause = if reserved.iter().any(|consumer| consumer.uid == pod.uid()) {
         return Vec::new();
-    } else if claim.is_deleted() {
+    } else if claim.is_deleting() {
         cause("is being deleted")
             .fact(format!("it is reserved for: {}", consumers(claim)))
             .advise("Create it again once it is gone")
-    } else if items(reserved).len() >= MAX_CONSUMERS {
+    } else if reserved.len() >= MAX_CONSUMERS {
         let cause = cause(&format!("has reached its limit of {MAX_CONSUMERS} pods"));
         fix(cause, pod, "Use another claim")
     } else if node.is_empty() && is_allocated(claim) {
@@ -188,7 +190,7 @@ impl Stage {
 /// Adds what is behind those of the scheduler's reasons that are about devices. Each has its number of nodes.
 pub(super) async fn refine(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     reasons: &[(usize, &str)],
     mut cause: Cause,
 ) -> Cause {
@@ -216,9 +218,7 @@ pub(super) async fn refine(
             .step("Or for a taint that their driver has published", list),
         Stage::Mismatch => cause.step("Compare the request with the published devices", list),
         Stage::NoDevices | Stage::ClassSelector => {
-            let slices = inquiry
-                .all(&Resource::RESOURCE_SLICE, "", Need::Detail)
-                .await;
+            let slices = inquiry.all::<ResourceSlice>("", Need::Detail).await;
             if slices.as_ref().is_some_and(Vec::is_empty) {
                 summary = Some("no DRA driver has published any device".to_owned());
             } else if reasons.iter().any(|it| Stage::of(it.1).is_none()) {
@@ -237,23 +237,18 @@ pub(super) async fn refine(
     cause
 }
 
-fn pools(slices: &[Document]) -> String {
-    let pools: BTreeSet<_> = (slices.iter().map(|it| &it["spec"]))
-        .map(|it| format!("{}/{}", text(&it["driver"]), text(&it["pool"]["name"])))
+fn pools(slices: &[ResourceSlice]) -> String {
+    let pools: BTreeSet<_> = (slices.iter().map(|slice| &slice.spec))
+        .map(|spec| format!("{}/{}", spec.driver, spec.pool.name))
         .collect_tree();
     format!("published pools: {}", some(pools))
 }
 
 /// The allocated claims of the classes that the pod requests or, if there are none, of any class.
-async fn holders(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<String> {
-    let resource = Resource::RESOURCE_CLAIM;
-    let claims = match inquiry.all(&resource, "", Need::Detail).await {
+async fn holders(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Option<String> {
+    let claims: Vec<ResourceClaim> = match inquiry.all("", Need::Detail).await {
         Some(claims) => claims,
-        None => {
-            inquiry
-                .all(&resource, pod.namespace(), Need::Detail)
-                .await?
-        }
+        None => inquiry.all(pod.namespace(), Need::Detail).await?,
     };
     let own: BTreeSet<_> = claim_names(pod).collect_tree();
     let wanted: BTreeSet<_> = (claims.iter())
@@ -261,8 +256,12 @@ async fn holders(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<String> {
         .flat_map(classes)
         .collect_tree();
     let (alike, others): (Vec<_>, Vec<_>) = (claims.iter())
-        .filter(|claim| results(claim).iter().any(|it| it["adminAccess"] != true))
-        .partition(|claim| classes(claim).any(|it| wanted.contains(it)));
+        .filter(|claim| {
+            results(claim)
+                .iter()
+                .any(|result| result.admin_access != Some(true))
+        })
+        .partition(|claim| classes(claim).iter().any(|class| wanted.contains(class)));
     let held = [alike, others].into_iter().find(|it| !it.is_empty())?;
     let held = held.iter().map(|it| {
         let (namespace, name) = (it.namespace(), it.name());
@@ -271,7 +270,7 @@ async fn holders(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<String> {
     Some(format!("claims that hold devices: {}", some(held)))
 }
 
-pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Finding {
+pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &ResourceClaim) -> Finding {
     if is_allocated(claim) {
         let summary = format!(
             "Allocated {}, reserved for {}",
@@ -288,8 +287,8 @@ pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Findin
     let path = Resource::POD.collection(claim.namespace());
     let pods = inquiry.list(&Resource::POD, &path, Need::Verdict).await;
     let user = (pods.unwrap_or_default().iter())
-        .filter_map(|it| inquiry.decode(&Resource::POD, it))
-        .find(|pod| !has_ended(pod) && claim_names(pod).any(|it| it == claim.name()));
+        .filter_map(|it| inquiry.decode::<Pod>(it))
+        .find(|pod| !pod.has_ended() && claim_names(pod).any(|it| it == claim.name()));
     match user {
         Some(pod) => Finding::new("Pending", inquiry.follow(&pod).await),
         None => Finding::new("Pending until a pod uses it", None),
@@ -299,18 +298,18 @@ pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Findin
 /// Completes the cause for the finalizer of a deleted claim.
 pub(super) async fn in_use(
     inquiry: &mut Inquiry<'_>,
-    claim: &Document,
+    claim: &ResourceClaim,
     cause: Cause,
 ) -> Vec<Cause> {
     let cause = cause.fact(format!("the claim is reserved for: {}", consumers(claim)));
-    let user = find(&claim["status"]["reservedFor"], "resource", "pods");
-    if let Some(name) = user["name"].as_str()
+    let mut users = reserved_for(claim).iter();
+    if let Some(user) = users.find(|consumer| consumer.resource == "pods")
         && let Lookup::Found(pod) = inquiry
-            .get(&Resource::POD, claim.namespace(), name, Need::Detail)
+            .get::<Pod>(claim.namespace(), &user.name, Need::Detail)
             .await
     {
-        if pod.is_deleted() {
-            return [inquiry.follow(&pod).await, vec![cause]].concat();
+        if pod.is_deleting() {
+            return [inquiry.follow(&*pod).await, vec![cause]].concat();
         }
         let advice = "Delete those pods; removing the finalizer would free devices that are in use";
         return vec![

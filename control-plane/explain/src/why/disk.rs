@@ -1,11 +1,10 @@
 //! Built-in volumes that exceed their size on a disk that is short, or that a mounted disk hides.
 
-use pintle_kube_types::lookup::text;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{LOCAL_NODE, LOCAL_OVERSIZE};
 use pintle_reason as reason;
-use pintle_rest::Resource;
 
-use super::document::Document;
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::references::CURRENT_EVENT;
 use super::words::kubectl;
@@ -33,18 +32,18 @@ pub(super) fn oversize(message: &str, severity: Severity) -> Option<Cause> {
     Some(cause)
 }
 
-fn of_volume(volume: &Document) -> Option<Cause> {
-    let message = volume["metadata"]["annotations"][LOCAL_OVERSIZE].as_str()?;
+fn of_volume(volume: &PersistentVolume) -> Option<Cause> {
+    let message = volume.annotation(LOCAL_OVERSIZE)?;
     Some(oversize(message, Severity::Problem)?.fact(message))
 }
 
 /// The cause, if the node holds a bound claim's volume.
-pub(super) async fn of_claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
-    let (resource, name) = (
-        Resource::PERSISTENT_VOLUME,
-        text(&claim["spec"]["volumeName"]),
-    );
-    let mut cause = match inquiry.get(&resource, "", name, Need::Detail).await {
+pub(super) async fn of_claim(
+    inquiry: &mut Inquiry<'_>,
+    claim: &PersistentVolumeClaim,
+) -> Option<Cause> {
+    let name = claim.spec.or_zero().volume_name.or_zero();
+    let mut cause = match inquiry.get("", name, Need::Detail).await {
         Lookup::Found(volume) => of_volume(&volume)?,
         Lookup::Missing => return None,
         // A tenant cannot read volumes, and the volume may have been emptied since the Event.
@@ -66,11 +65,9 @@ pub(super) async fn of_node(inquiry: &mut Inquiry<'_>, node: &str) -> Vec<Cause>
     if inquiry.is_survey() {
         return Vec::new();
     }
-    let volumes = inquiry
-        .all(&Resource::PERSISTENT_VOLUME, "", Need::Detail)
-        .await;
+    let volumes = inquiry.all::<PersistentVolume>("", Need::Detail).await;
     let own =
-        (volumes.iter().flatten()).filter(|it| it["metadata"]["annotations"][LOCAL_NODE] == node);
+        (volumes.iter().flatten()).filter(|volume| volume.annotation(LOCAL_NODE) == Some(node));
     own.filter_map(of_volume).collect()
 }
 

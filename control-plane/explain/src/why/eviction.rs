@@ -1,14 +1,14 @@
 //! Pods that their node has evicted or rejected: whether the pod or the node is at fault.
 
+use k8s_openapi::api::core::v1::{Node, Pod};
 use pintle_kube_types::Quantity;
-use pintle_kube_types::lookup::text;
+use pintle_kube_types::access::ConditionFields;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
-use pintle_rest::Resource;
 
-use super::document::{Document, time};
+use super::document::Subject as _;
 use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
-use super::referent::values;
 use super::symptom::failed_at;
 use super::words::kubectl;
 use super::{Cause, Code, Severity, disk, node};
@@ -49,22 +49,25 @@ fn is_offender(message: &str) -> bool {
 }
 
 /// The node's pressure, if it has lasted since it ended a pod that did not cause it.
-pub(super) async fn by_pressure(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<Cause> {
-    let message = text(&pod["status"]["message"]);
+pub(super) async fn by_pressure(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Option<Cause> {
+    let message = pod.status.or_zero().message.or_zero();
     let conditions = conditions(message);
     if conditions.is_empty() || is_offender(message) {
         return None;
     }
-    let name = text(&pod["spec"]["nodeName"]);
-    let node = inquiry.get(&Resource::NODE, "", name, Need::Detail).await;
+    let name = pod.node_name();
+    let node = inquiry.get::<Node>("", name, Need::Detail).await;
     let node = node.found()?;
     let has_lasted = |type_: &&str| {
-        let since = time(&node.condition(type_)["lastTransitionTime"]);
+        let since = node.condition(type_).and_then(ConditionFields::since);
         inquiry.age(since) + REPORT_DELAY >= inquiry.age(failed_at(pod))
     };
     let mut lasting = conditions.into_iter().filter(has_lasted);
     let cause = lasting.find_map(|type_| node::pressure(&node, type_))?;
-    let has_empty_dir = !values(&pod["spec"], "volumes.emptyDir").is_empty();
+    let has_empty_dir = pod
+        .volumes()
+        .iter()
+        .any(|volume| volume.empty_dir.is_some());
     let cause = cause
         .at(node.link())
         .fact(format!("it evicted pod {}: {message}", pod.name()));
@@ -75,12 +78,12 @@ pub(super) async fn by_pressure(inquiry: &mut Inquiry<'_>, pod: &Document) -> Op
 }
 
 /// An eviction that no present state of the node explains.
-pub(super) fn of_pod(pod: &Document) -> Cause {
-    let message = text(&pod["status"]["message"]);
+pub(super) fn of_pod(pod: &Pod) -> Cause {
+    let message = pod.status.or_zero().message.or_zero();
     if let Some(cause) = disk::oversize(message, Severity::Problem) {
         return cause;
     }
-    let node = format!("node/{}", text(&pod["spec"]["nodeName"]));
+    let node = format!("node/{}", pod.node_name());
     let describe = kubectl(&["describe", &node], "", &[]);
     if reason::REJECTED.parse(message).is_some() {
         let summary = "the node rejected the pod, because it was short of a resource";

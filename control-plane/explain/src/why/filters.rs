@@ -1,232 +1,184 @@
 //! Names the nodes that each of the scheduler's filters rejects. Its message has only counts.
 //!
-//! The filters up to resources are repeated here on the current state, in the scheduler's order and with its rules
-//! from `pintle_kube_types`. The nodes that pass them are those that the message's other reasons count.
+//! The scheduler's own filters run on a snapshot of the current state. Those for volumes and devices are not among
+//! them: the nodes that pass the rest are the ones that the message's other reasons count.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
-use pintle_kube_codec::Codec as _;
-use pintle_kube_types::lookup::{entries, items, text};
-use pintle_kube_types::resource_list::{self, ResourceList};
-use pintle_kube_types::{Quantity, placement};
-use pintle_reason::{self as reason, CORDONED, INSUFFICIENT, NODE_AFFINITY, NOT_NAMED, TAINT};
-use pintle_rest::Resource;
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Taint};
+use pintle_kube_types::Quantity;
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::storage::is_reachable_from;
+use pintle_reason as reason;
+use pintle_rest::{ApiError, Resource};
+use pintle_scheduler::{PodView, Rejection, Scope, Shortage, Snapshot, TopologyRule, Verdict};
 
-use super::document::{Document, containers, has_ended, number};
+use super::document::pairs;
 use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
 use super::rollout::Surge;
 use super::words::{kubectl, some};
 use super::{Cause, Code};
 
-/// Whether a reason of the scheduler depends on the node alone.
-fn is_of_node(text: &str) -> bool {
-    let fixed = [CORDONED, TAINT, NODE_AFFINITY, NOT_NAMED];
-    fixed.iter().any(|it| it.is_in(text)) || reason::TAINT_0_1.is_in(text)
+/// The scheduler's snapshots of one inquiry. Each is loaded once, however many pods a survey explains.
+#[derive(Default)]
+pub(super) struct Snapshots {
+    of_nodes: Option<Snapshot>,
+    with_pods: Option<Snapshot>,
 }
 
-/// Whether it depends on the node's pods.
-fn is_of_usage(text: &str) -> bool {
-    INSUFFICIENT.is_in(text) || reason::TOO_MANY_PODS.is_in(text) || reason::HOST_PORTS.is_in(text)
+/// A snapshot that has as much of the `wanted` scope as can be read; `None` if the nodes cannot.
+async fn snapshot<'a>(inquiry: &'a mut Inquiry<'_>, wanted: Scope) -> Option<&'a mut Snapshot> {
+    // Each use visits all nodes, so each counts towards a survey's limit of details.
+    let path = Resource::NODE.collection("");
+    inquiry.list(&Resource::NODE, &path, Need::Detail).await?;
+    if wanted == Scope::Nodes {
+        if inquiry.snapshots.of_nodes.is_none() {
+            let nodes = inquiry.all("", Need::Detail).await?;
+            inquiry.snapshots.of_nodes = Some(Snapshot::load(nodes, None, None));
+        }
+        return inquiry.snapshots.of_nodes.as_mut();
+    }
+    if inquiry.snapshots.with_pods.is_none() {
+        let nodes = inquiry.all("", Need::Detail).await?;
+        let pods = all_pods(inquiry).await;
+        let namespaces = match pods {
+            Some(_) => inquiry.all::<Namespace>("", Need::Detail).await,
+            None => None,
+        };
+        inquiry.snapshots.with_pods = Some(Snapshot::load(nodes, pods, namespaces));
+    }
+    inquiry.snapshots.with_pods.as_mut()
 }
 
+/// `None` if the pods of all namespaces cannot be listed, or one of them cannot be decoded.
+async fn all_pods(inquiry: &mut Inquiry<'_>) -> Option<Vec<PodView>> {
+    let path = Resource::POD.collection("");
+    let pods = inquiry.list(&Resource::POD, &path, Need::Detail).await?;
+    (pods.iter())
+        .map(|pod| inquiry.decoded("Pod", pod.name(), pod.parse(), Need::Detail))
+        .collect()
+}
+
+fn view(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Option<PodView> {
+    let view = PodView::of(pod).map_err(|error| ApiError::decode(pod.name(), &error));
+    inquiry.decoded("Pod", pod.name(), view, Need::Detail)
+}
+
+/// `None` if the pod requests nothing.
+pub(super) fn describe_requests(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Option<String> {
+    let all = pintle_scheduler::requests(&view(inquiry, pod)?);
+    let list = some(all.iter().map(|(name, amount)| format!("{name}={amount}")));
+    (!all.is_empty()).then(|| format!("the pod requests {list}"))
+}
+
+/// Whether the filters would accept the pod on the node of each of the `others`, if that pod left. `None` if that
+/// cannot be evaluated.
+pub(super) async fn fits_in_place_of(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Pod,
+    others: &[Pod],
+) -> Option<bool> {
+    let view = view(inquiry, pod)?;
+    let uids: Vec<&str> = others.iter().map(Pod::uid).collect();
+    snapshot(inquiry, Scope::Namespaces)
+        .await?
+        .fits_in_place_of(&view, &uids)
+}
+
+/// What a line of the answer has in common for its nodes, in the order of the scheduler's filters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Filter {
     Cordoned,
     Taint(String),
     Affinity,
-    HostPort(i64),
-    Resource(String),
+    HostPort(i32),
+    /// With the amount that the pod requests.
+    Resource(String, Quantity),
+    Topology(TopologyRule),
+    Other(String),
 }
 
 impl Filter {
-    fn is_of_state(&self) -> bool {
-        *self == Self::Cordoned || matches!(self, Self::Taint(taint) if is_of_state(taint))
+    /// The lines on which a rejected node is named, each with the node's detail or an empty one.
+    fn of(rejection: &Rejection, pod: &Pod, node: &Node) -> Vec<(Self, String)> {
+        let line = match rejection {
+            Rejection::Cordoned => (Self::Cordoned, String::new()),
+            Rejection::Taint(taint) => (Self::Taint(describe_taint(taint)), String::new()),
+            Rejection::NodeAffinity => (
+                Self::Affinity,
+                differing_label(pod, node).unwrap_or_default(),
+            ),
+            Rejection::HostPort { port, holder } => {
+                (Self::HostPort(port.number), format!("by pod {holder}"))
+            }
+            Rejection::Resources(shortages) => {
+                return shortages.iter().map(Self::of_shortage).collect();
+            }
+            Rejection::Topology { rule, key } => {
+                (Self::Topology(*rule), format!("topologyKey {key}"))
+            }
+            Rejection::Other(reason) => (Self::Other(reason.clone()), String::new()),
+        };
+        vec![line]
     }
-}
 
-/// What the pods of a node hold.
-#[derive(Default)]
-struct Usage {
-    requests: ResourceList,
-    /// With the pod that holds each.
-    ports: Vec<(HostPort, String)>,
-}
-
-struct HostPort {
-    number: i64,
-    protocol: String,
-    /// Empty for all.
-    address: String,
-}
-
-impl HostPort {
-    fn clashes(&self, other: &Self) -> bool {
-        (self.number, &self.protocol) == (other.number, &other.protocol)
-            && (self.address.is_empty()
-                || other.address.is_empty()
-                || self.address == other.address)
+    fn of_shortage(shortage: &Shortage) -> (Self, String) {
+        let Shortage {
+            resource,
+            requested,
+            free,
+            allocatable,
+        } = shortage;
+        let detail = if requested > allocatable {
+            format!("has {allocatable} in all")
+        } else {
+            format!("{free} of {allocatable} left")
+        };
+        (Self::Resource(resource.clone(), *requested), detail)
     }
-}
 
-fn host_ports(pod: &Document) -> impl Iterator<Item = HostPort> {
-    let ports = containers(pod).flat_map(|container| items(&container["ports"]));
-    ports
-        .filter(|port| number(&port["hostPort"]) > 0)
-        .map(|port| HostPort {
-            number: number(&port["hostPort"]),
-            protocol: port["protocol"].as_str().unwrap_or("TCP").to_owned(),
-            address: match text(&port["hostIP"]) {
-                "0.0.0.0" | "::" => String::new(),
-                address => address.to_owned(),
+    fn title(&self, pod: &Pod) -> String {
+        match self {
+            Self::Cordoned => "cordoned".to_owned(),
+            Self::Taint(taint) => format!("untolerated taint {taint}"),
+            Self::Affinity => match pairs(pod.spec.or_zero().node_selector.or_zero()) {
+                selector if selector.is_empty() => "required node affinity not met".to_owned(),
+                selector => format!("nodeSelector {selector} or node affinity not met"),
             },
-        })
-}
-
-/// A pod's requests, with one of the node's `pods`.
-fn requests(pod: &Document) -> ResourceList {
-    let mut total = resource_list::pod_requests(&pod["spec"]);
-    total.retain(|_, amount| !amount.is_zero());
-    total.insert("pods".to_owned(), Quantity::from_milli(1000));
-    total
-}
-
-/// `None` if the pod requests nothing.
-pub(super) fn describe_requests(pod: &Document) -> Option<String> {
-    let mut all = requests(pod);
-    all.remove("pods");
-    let list = some(all.iter().map(|(name, amount)| format!("{name}={amount}")));
-    (!all.is_empty()).then(|| format!("the pod requests {list}"))
-}
-
-/// The usage of each node; `None` if the pods of all namespaces cannot be listed.
-async fn usage(inquiry: &mut Inquiry<'_>) -> Option<HashMap<String, Usage>> {
-    let path = Resource::POD.collection("");
-    let pods = inquiry.list(&Resource::POD, &path, Need::Detail).await?;
-    let mut nodes: HashMap<String, Usage> = HashMap::new();
-    for object in pods.iter() {
-        let pod = inquiry.decode(&Resource::POD, object)?;
-        let node = text(&pod["spec"]["nodeName"]);
-        if !node.is_empty() && !has_ended(&pod) {
-            let usage = nodes.entry(node.to_owned()).or_default();
-            resource_list::add(&mut usage.requests, &requests(&pod));
-            let holder = || format!("{}/{}", pod.namespace(), pod.name());
-            usage
-                .ports
-                .extend(host_ports(&pod).map(|port| (port, holder())));
+            Self::HostPort(port) => format!("host port {port} taken"),
+            Self::Resource(name, _) if name == "pods" => "too many pods".to_owned(),
+            Self::Resource(name, amount) => {
+                format!("insufficient {name} for a request of {amount}")
+            }
+            Self::Topology(rule) => without_subject(rule.reason()).to_owned(),
+            Self::Other(reason) => without_subject(reason).to_owned(),
         }
     }
-    Some(nodes)
 }
 
-/// The node that a DaemonSet's pod is tied to.
-pub(super) fn only_node(pod: &Document) -> Option<&str> {
-    let required =
-        &pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    let [term] = items(&required["nodeSelectorTerms"]) else {
-        return None;
-    };
-    let field = items(&term["matchFields"])
+fn without_subject(reason: &str) -> &str {
+    reason.trim_start_matches("node(s) ")
+}
+
+/// `key=value:Effect`.
+fn describe_taint(taint: &Taint) -> String {
+    let value = taint
+        .value
+        .as_ref()
+        .map_or_default(|value| format!("={value}"));
+    format!("{}{value}:{}", taint.key, taint.effect)
+}
+
+/// What the node has in place of the first label of the pod's `nodeSelector` that it lacks.
+fn differing_label(pod: &Pod, node: &Node) -> Option<String> {
+    pod.node_selector()?
         .iter()
-        .find(|it| it["operator"] == "In")?;
-    match items(&field["values"]) {
-        [name] => name.as_str(),
-        _ => None,
-    }
-}
-
-/// The first of the filters that need no other pods to reject the node, and a detail.
-fn by_rules(pod: &Document, typed: &Pod, node: &Document) -> Option<(Filter, String)> {
-    let cordon = Taint {
-        key: "node.kubernetes.io/unschedulable".to_owned(),
-        effect: "NoSchedule".to_owned(),
-        ..Taint::default()
-    };
-    if node["spec"]["unschedulable"] == true && !placement::tolerates(typed, &cordon) {
-        return Some((Filter::Cordoned, String::new()));
-    }
-    let spec = Node::from_json_value(&serde_json::json!({"spec": node["spec"]}))
-        .ok()?
-        .spec;
-    let mut taints = spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    if let Some(taint) =
-        taints.find(|it| it.effect != "PreferNoSchedule" && !placement::tolerates(typed, it))
-    {
-        let value = taint.value.as_ref().map(|value| format!("={value}"));
-        let taint = format!(
-            "{}{}:{}",
-            taint.key,
-            value.unwrap_or_default(),
-            taint.effect
-        );
-        return Some((Filter::Taint(taint), String::new()));
-    }
-    if placement::allows(typed, node.name(), Some(&node.meta.labels)) {
-        return None;
-    }
-    let detail = entries(&pod["spec"]["nodeSelector"]).find_map(|(key, wanted)| {
-        match node.meta.labels.get(key) {
-            Some(value) if wanted == value.as_str() => None,
+        .find_map(|(key, wanted)| match node.label(key) {
+            Some(value) if value == wanted => None,
             Some(value) => Some(format!("has {key}={value}")),
             None => Some(format!("has no label {key}")),
-        }
-    });
-    Some((Filter::Affinity, detail.unwrap_or_default()))
-}
-
-/// A host port that is taken, or else each resource that is short, with a detail.
-fn by_usage(
-    pod: &Document,
-    wanted: &ResourceList,
-    node: &Document,
-    usage: &Usage,
-) -> Vec<(Filter, String)> {
-    for port in host_ports(pod) {
-        if let Some((_, holder)) = usage.ports.iter().find(|(taken, _)| taken.clashes(&port)) {
-            return vec![(Filter::HostPort(port.number), format!("by pod {holder}"))];
-        }
-    }
-    let allocatable = resource_list::parse(&node["status"]["allocatable"]);
-    let short = wanted.iter().filter_map(|(name, amount)| {
-        let has = allocatable.get(name).copied().unwrap_or_default();
-        let free = has.sub(&usage.requests.get(name).copied().unwrap_or_default());
-        let detail = if *amount > has {
-            format!("has {has} in all")
-        } else {
-            format!("{} of {has} left", free.max(Quantity::ZERO))
-        };
-        (*amount > free).then(|| (Filter::Resource(name.clone()), detail))
-    });
-    short.collect()
-}
-
-/// Whether the filters would accept the pod on the node of each of the `others`, if that pod left.
-pub(super) async fn fits_in_place_of(
-    inquiry: &mut Inquiry<'_>,
-    pod: &Document,
-    others: &[Document],
-) -> Option<bool> {
-    let (typed, wanted) = (Pod::from_json_value(&pod.json).ok()?, requests(pod));
-    let mut used = usage(inquiry).await?;
-    for other in others {
-        let name = text(&other["spec"]["nodeName"]);
-        let node = inquiry.get(&Resource::NODE, "", name, Need::Detail).await;
-        let (node, usage) = (node.found()?, used.get_mut(name)?);
-        let holder = format!("{}/{}", other.namespace(), other.name());
-        usage.ports.retain(|(_, pod)| *pod != holder);
-        for (resource, amount) in requests(other) {
-            let total = usage.requests.entry(resource).or_default();
-            *total = total.sub(&amount);
-        }
-        if by_rules(pod, &typed, &node).is_some()
-            || !by_usage(pod, &wanted, &node, usage).is_empty()
-        {
-            return Some(false);
-        }
-        resource_list::add(&mut usage.requests, &wanted);
-    }
-    Some(true)
+        })
 }
 
 /// Whether a taint stands for the node's own state, such as its pressure or a cordon.
@@ -234,32 +186,34 @@ fn is_of_state(taint: &str) -> bool {
     taint.starts_with("node.kubernetes.io/")
 }
 
-/// The node without its cordon and the taints of its conditions.
-fn recovered(node: &Document) -> Document {
-    let taints = items(&node["spec"]["taints"]).iter();
-    let kept: Vec<_> = taints
-        .filter(|taint| !is_of_state(text(&taint["key"])))
-        .collect();
-    let mut node = node.clone();
-    node.json["spec"] = serde_json::json!({"taints": kept});
-    node
+/// Whether only the node's state keeps the pod off it: the pod would fit without the cordon and those taints.
+fn is_closed(snapshot: &mut Snapshot, pod: &PodView, verdict: &Verdict) -> bool {
+    match &verdict.rejection {
+        Some(Rejection::Cordoned) => {}
+        Some(Rejection::Taint(taint)) if is_of_state(&taint.key) => {}
+        _ => return false,
+    }
+    let mut recovered = Node::clone(&verdict.node);
+    let spec = recovered.spec.get_or_insert_default();
+    spec.unschedulable = None;
+    spec.taints
+        .get_or_insert_default()
+        .retain(|taint| !is_of_state(&taint.key));
+    snapshot.rejection_on(pod, recovered).is_none()
 }
 
 /// The problem of a node, if that is all that the pod waits for. The pod would fit on the `closed` nodes once they
-/// recover, and the `others` have rejected it for a reason that is not repeated here.
+/// recover, and the `others` have rejected it for a reason that the snapshot does not evaluate.
 async fn closed_node(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
-    closed: &[&Document],
-    others: &[&Document],
+    pod: &Pod,
+    closed: &[&Node],
+    others: &[&Node],
 ) -> Option<Cause> {
     closed.first()?;
-    let affinities = super::storage::node_affinities(inquiry, pod).await?;
-    let has_volumes = |node: &Document| {
-        affinities.iter().all(|affinity| {
-            let mut terms = affinity.node_selector_terms.iter();
-            terms.any(|term| placement::term(term, node.name(), Some(&node.meta.labels)))
-        })
+    let volumes = super::storage::bound_volumes(inquiry, pod).await?;
+    let has_volumes = |node: &Node| {
+        (volumes.iter()).all(|volume| is_reachable_from(volume, node.name(), Some(node.labels())))
     };
     if others.iter().any(|node| has_volumes(node)) {
         return None;
@@ -301,7 +255,7 @@ fn split_outside_parentheses<'a>(text: &'a str, separator: &str) -> Vec<&'a str>
 /// Adds the scheduler's message, the nodes by filter and the next steps to a cause.
 pub(super) async fn explain(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     message: &str,
     cause: Cause,
 ) -> Cause {
@@ -309,13 +263,20 @@ pub(super) async fn explain(
     let mut cause = cause.fact(format!("scheduler: {brief}"));
     let mut reasons = reasons(brief);
     cause = super::devices::refine(inquiry, pod, &reasons, cause).await;
-    cause = super::topology::refine(inquiry, pod, cause).await;
-    let nodes = if reasons.is_empty() {
+    let Some(view) = view(inquiry, pod) else {
+        return cause;
+    };
+    cause = super::topology::refine(inquiry, pod, &view, cause).await;
+    let snapshot = if reasons.is_empty() {
         None
     } else {
-        inquiry.all(&Resource::NODE, "", Need::Detail).await
+        // The list of all pods is large, so it is read only if the message calls for it.
+        let scopes = reasons
+            .iter()
+            .filter_map(|(_, reason)| Scope::of_reason(reason));
+        snapshot(inquiry, scopes.max().unwrap_or(Scope::Nodes)).await
     };
-    let (Some(mut nodes), Ok(typed)) = (nodes, Pod::from_json_value(&pod.json)) else {
+    let Some(snapshot) = snapshot else {
         if reason::NO_STORAGE.is_in(brief) {
             return super::storage::no_space(inquiry, pod, cause).await;
         }
@@ -325,73 +286,45 @@ pub(super) async fn explain(
             "Change what the pod requires, or add a node that fits",
         );
     };
-    if let Some(name) = only_node(pod) {
-        nodes.retain(|node| node.name() == name);
-    }
-    let used = if reasons.iter().any(|it| is_of_usage(it.1)) {
-        usage(inquiry).await
-    } else {
-        None
-    };
-    reasons.retain(|(_, it)| !(is_of_node(it) || (used.is_some() && is_of_usage(it))));
+    reasons.retain(|(_, reason)| {
+        Scope::of_reason(reason).is_none_or(|scope| scope > snapshot.scope())
+    });
 
-    let (wanted, unused) = (requests(pod), Usage::default());
+    let verdicts = snapshot.verdicts(&view);
     let mut rejected: BTreeMap<Filter, Vec<(&str, String)>> = BTreeMap::new();
-    let (mut others, mut closed) = (Vec::new(), Vec::new());
-    for node in &nodes {
-        let usage = used
-            .as_ref()
-            .and_then(|it| it.get(node.name()))
-            .unwrap_or(&unused);
-        let found = match by_rules(pod, &typed, node) {
-            Some(found) => {
-                if found.0.is_of_state()
-                    && by_rules(pod, &typed, &recovered(node)).is_none()
-                    && by_usage(pod, &wanted, node, usage).is_empty()
-                {
-                    closed.push(node);
-                }
-                vec![found]
-            }
-            None => by_usage(pod, &wanted, node, usage),
-        };
-        if found.is_empty() {
+    let mut others = Vec::new();
+    let mut closed = Vec::new();
+    for verdict in &verdicts {
+        let node = &*verdict.node;
+        let Some(rejection) = &verdict.rejection else {
             others.push(node);
+            continue;
+        };
+        if is_closed(snapshot, &view, verdict) {
+            closed.push(node);
         }
-        for (filter, detail) in found {
+        for (filter, detail) in Filter::of(rejection, pod, node) {
             rejected
                 .entry(filter)
                 .or_default()
                 .push((node.name(), detail));
         }
     }
+    let mut is_constrained =
+        (rejected.keys()).any(|filter| matches!(filter, Filter::Topology(_) | Filter::Other(_)));
     for (filter, nodes) in &rejected {
         let names = some(nodes.iter().map(|(name, detail)| match detail.as_str() {
             "" => (*name).to_owned(),
             _ => format!("{name} ({detail})"),
         }));
-        let title = match filter {
-            Filter::Cordoned => "cordoned".to_owned(),
-            Filter::Taint(taint) => format!("untolerated taint {taint}"),
-            Filter::Affinity => match super::document::pairs(&pod["spec"]["nodeSelector"]) {
-                selector if selector.is_empty() => "required node affinity not met".to_owned(),
-                selector => format!("nodeSelector {selector} or node affinity not met"),
-            },
-            Filter::HostPort(port) => format!("host port {port} taken"),
-            Filter::Resource(name) if name == "pods" => "too many pods".to_owned(),
-            Filter::Resource(name) => {
-                let amount = wanted.get(name).copied().unwrap_or_default();
-                format!("insufficient {name} for a request of {amount}")
-            }
-        };
-        cause = cause.fact(format!("{title}: {names}"));
+        cause = cause.fact(format!("{}: {names}", filter.title(pod)));
     }
     if !others.is_empty() {
         let names = some(others.iter().map(|node| node.name()));
         cause = cause.fact(match reasons[..] {
             [] => format!("passing these filters now, so the message may be out of date: {names}"),
             [(count, reason)] if count == others.len() => {
-                format!("{}: {names}", reason.trim_start_matches("node(s) "))
+                format!("{}: {names}", without_subject(reason))
             }
             _ => format!("rejected for one of the scheduler's other reasons: {names}"),
         });
@@ -399,13 +332,14 @@ pub(super) async fn explain(
             reasons.retain(|it| !reason::NO_STORAGE.is_in(it.1));
             cause = super::storage::no_space(inquiry, pod, cause).await;
         }
-        if !reasons.is_empty() {
-            cause = fix(
-                cause,
-                pod,
-                "Add a node that meets the constraint, or relax it",
-            );
-        }
+        is_constrained |= !reasons.is_empty();
+    }
+    if is_constrained {
+        cause = fix(
+            cause,
+            pod,
+            "Add a node that meets the constraint, or relax it",
+        );
     }
     // The later the filter, the closer a node is to fitting.
     let mut advised = Vec::new();
@@ -421,10 +355,10 @@ pub(super) async fn explain(
 /// Looks behind the filters, for the pod's own rollout or a node's problem. The nodes are those of [`closed_node`].
 async fn at_root(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     cause: Cause,
-    closed: &[&Document],
-    others: &[&Document],
+    closed: &[&Node],
+    others: &[&Node],
 ) -> Cause {
     // One more place need not be enough for a gang.
     if cause.code != Code::Unschedulable {
@@ -441,7 +375,7 @@ async fn at_root(
     }
 }
 
-fn advise(cause: Cause, pod: &Document, filter: &Filter, node: &str) -> Cause {
+fn advise(cause: Cause, pod: &Pod, filter: &Filter, node: &str) -> Cause {
     match filter {
         Filter::Cordoned => cause.step("Uncordon a node", kubectl(&["uncordon", node], "", &[])),
         Filter::Taint(taint) if is_of_state(taint) => {
@@ -458,8 +392,8 @@ fn advise(cause: Cause, pod: &Document, filter: &Filter, node: &str) -> Cause {
             "Correct the nodeSelector or affinity, or label a node",
         ),
         Filter::HostPort(_) => fix(cause, pod, "Change the hostPort, or add a node"),
-        Filter::Resource(name) if name == "pods" => cause.advise("Raise maxPods, or add a node"),
-        Filter::Resource(name) if name.contains('/') => {
+        Filter::Resource(name, _) if name == "pods" => cause.advise("Raise maxPods, or add a node"),
+        Filter::Resource(name, _) if name.contains('/') => {
             let command = kubectl(&["get", "resourceslices", "-o", "yaml"], "", &[]);
             let cause = fix(
                 cause,
@@ -471,10 +405,12 @@ fn advise(cause: Cause, pod: &Document, filter: &Filter, node: &str) -> Cause {
                 command,
             )
         }
-        Filter::Resource(name) => fix(
+        Filter::Resource(name, _) => fix(
             cause,
             pod,
             &format!("Lower the request of {name}, or add capacity"),
         ),
+        // Their advice comes first, together with that for the scheduler's other reasons.
+        Filter::Topology(_) | Filter::Other(_) => cause,
     }
 }

@@ -1,38 +1,34 @@
 //! Objects and annotations that only another distribution's program reads, while that program is not installed, and the
 //! marks of an import from such a distribution.
 
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
+use pintle_kube_types::access::Workload;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config as config;
 use pintle_kube_types::foreign::{Pattern, Program, conventions};
-use pintle_kube_types::lookup::{items, text};
-use pintle_rest::Resource;
+use pintle_kube_types::lookup::items;
+use pintle_rest::Kind;
+use serde_json::json;
 
-use super::document::Document;
-use super::inquiry::{Inquiry, Need};
+use super::announcement::CONFIG;
+use super::document::{AnySpec, Document, Subject as _};
+use super::inquiry::{Inquiry, Lookup, Need};
 use super::{Cause, Code, Severity};
-
-const SETTINGS: Resource = Resource::new(
-    config::GROUP,
-    config::VERSION,
-    config::PLURAL,
-    config::KIND,
-    false,
-);
 
 /// A whole object without effect is a problem, and an annotation a note.
 pub(super) async fn ignored(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> {
     let (kind, mut causes) = (object.kind(), Vec::new());
-    let rows: Vec<_> = conventions(&object.resource.group, kind, &object["metadata"]).collect();
+    let metadata = json!({"name": object.name(), "namespace": object.namespace(), "annotations": object.annotations()});
+    let rows: Vec<_> = conventions(&object.resource.group, kind, &metadata).collect();
     for row in rows {
         let (need, severity) = match row.annotation() {
             Some(_) => (Need::Detail, Severity::Note),
             None => (Need::Verdict, Severity::Problem),
         };
-        if let Pattern::AnnotationWithout(_, setting) = row.pattern {
-            let all = inquiry.all(&SETTINGS, "", need).await;
-            let is_set = |it: &Document| !items(&it["spec"][setting]).is_empty();
-            if all.is_none_or(|it| it.iter().any(is_set)) {
-                continue;
-            }
+        if let Pattern::AnnotationWithout(_, setting) = row.pattern
+            && is_set(inquiry, setting, need).await != Some(false)
+        {
+            continue;
         }
         if is_installed(inquiry, row.program, need).await != Some(false) {
             continue;
@@ -56,21 +52,29 @@ pub(super) fn stopped_by_import(cause: Cause) -> Cause {
         .advise("If it should run here, resume the import or pass --undo, with the same --state")
 }
 
+/// Whether a list in the cluster's settings has items; `None` if they cannot be read.
+async fn is_set(inquiry: &mut Inquiry<'_>, setting: &str, need: Need) -> Option<bool> {
+    let settings = match inquiry.get_any(&CONFIG, "", config::NAME, need).await {
+        Lookup::Missing => return Some(false),
+        other => other.found()?,
+    };
+    let AnySpec { spec } = inquiry.parse(&settings)?;
+    Some(!items(&spec[setting]).is_empty())
+}
+
 /// `None` if the workloads cannot be listed.
 async fn is_installed(inquiry: &mut Inquiry<'_>, program: &Program, need: Need) -> Option<bool> {
-    for resource in [Resource::DAEMON_SET, Resource::DEPLOYMENT] {
-        for workload in inquiry.all(&resource, "", need).await? {
-            let (namespace, pod) = (workload.namespace(), &workload["spec"]["template"]["spec"]);
-            let mut images = items(&pod["containers"])
-                .iter()
-                .map(|it| text(&it["image"]));
-            // A private registry can have the image under any name.
-            if images.any(|it| program.has_image(namespace, it))
-                || (!program.is_system_only && program.has_name(workload.name()))
-            {
-                return Some(true);
-            }
-        }
+    let daemon_sets = inquiry.all::<DaemonSet>("", need).await?;
+    if daemon_sets.iter().any(|workload| runs(workload, program)) {
+        return Some(true);
     }
-    Some(false)
+    let deployments = inquiry.all::<Deployment>("", need).await?;
+    Some(deployments.iter().any(|workload| runs(workload, program)))
+}
+
+fn runs(workload: &(impl Kind + Workload), program: &Program) -> bool {
+    let mut containers = workload.pod_spec().containers.iter();
+    // A private registry can have the image under any name.
+    containers.any(|container| program.has_image(workload.namespace(), container.image.or_zero()))
+        || (!program.is_system_only && program.has_name(workload.name()))
 }

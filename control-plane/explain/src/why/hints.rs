@@ -1,11 +1,11 @@
 //! Errors with a well-known cause, as programs and add-ons print them.
 
-use pintle_kube_types::lookup::{items, text};
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{self as core, Pod, Volume, VolumeMount};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::references::{References as _, Use};
 
-use super::document::{Document, containers, find, number};
 use super::pod::fix;
-use super::referent::values;
+use super::references::volume;
 use super::symptom::Container;
 use super::words::{Command, between, kubectl, shorten};
 use super::{Cause, Code, settings};
@@ -13,13 +13,10 @@ use super::{Cause, Code, settings};
 /// A running container's error counts while it is among this many last lines.
 const CURRENT_LINES: usize = 3;
 
-/// The volumes whose files are the keys of API objects.
-const KEYED: [&str; 3] = ["configMap", "secret", "projected"];
-
 struct Hint {
     /// A line matches if it has all the texts of one of these, in lower case.
     texts: &'static [&'static [&'static str]],
-    applies: fn(&Document, &Value) -> bool,
+    applies: fn(&Pod, &core::Container) -> bool,
     cause: &'static str,
     remedy: &'static str,
 }
@@ -41,7 +38,7 @@ static HINTS: [Hint; 12] = [
     },
     Hint {
         texts: &[&["/containerd/"]],
-        applies: |pod, _| containers(pod).any(|it| text(&it["image"]).contains("spegel")),
+        applies: |pod, _| pod.all_containers().any(|spec| spec.image.or_zero().contains("spegel")),
         cause: "Spegel reads containerd's content store, and Pintle's nodes run no containerd",
         remedy: "Uninstall it, and set the cluster setting `imageSharing: true`",
     },
@@ -53,48 +50,43 @@ static HINTS: [Hint; 12] = [
     },
     Hint {
         texts: &[&["localhost", "refused"], &["127.0.0.1", "refused"], &["[::1]", "refused"]],
-        applies: |pod, _| pod["spec"]["hostNetwork"] != true,
+        applies: |pod, _| !pod.host_network(),
         cause: "localhost is the pod itself",
         remedy: "To reach another pod, use the name of its Service",
     },
     Hint {
         texts: &[&["read-only file system"]],
-        applies: |_, container| container["securityContext"]["readOnlyRootFilesystem"] == true,
+        applies: |_, container| container.security_context.or_zero().read_only_root_filesystem == Some(true),
         cause: "the container has readOnlyRootFilesystem",
         remedy: "Mount an emptyDir volume where the program writes",
     },
     Hint {
         texts: &[&["address already in use"], &["address in use"], &["eaddrinuse"]],
-        applies: |pod, _| containers(pod).count() > 1 || pod["spec"]["hostNetwork"] == true,
+        applies: |pod, _| pod.all_containers().count() > 1 || pod.host_network(),
         cause: "the containers of a pod share their ports, and with hostNetwork also the node's",
         remedy: "Give each program a port of its own",
     },
     Hint {
         texts: &[&["tcp://", "invalid"], &["tcp://", "parse"], &["tcp://", "numberformat"]],
-        applies: |pod, _| pod["spec"]["enableServiceLinks"] != false,
+        applies: |pod, _| pod.spec.or_zero().enable_service_links != Some(false),
         cause: "each Service of the namespace sets a variable NAME_PORT=tcp://…, which a program can take for its own",
         remedy: "Set enableServiceLinks: false in the pod's spec",
     },
     Hint {
         texts: &[&["password authentication failed"], &["access denied for user"], &["wrongpass"]],
-        applies: |_, container| ["envFrom.secretRef", "env.valueFrom.secretKeyRef"].iter().any(|it| !values(container, it).is_empty()),
+        applies: has_secret_variables,
         cause: "the Secret has another password than the server; a value made with `echo … | base64` ends with a newline",
         remedy: "Correct the Secret, and restart the pod; a database keeps the password of its first start",
     },
     Hint {
         texts: &[&["permission denied"]],
-        applies: |pod, container| mount_of_program(pod, container).is_some_and(|(_, volume)| has_keys(volume)),
+        applies: |pod, container| mount_of_program(container).and_then(|mount| volume(pod, &mount.name)).is_some_and(has_keys),
         cause: "the program is in a volume whose files are not executable by default",
         remedy: "Set defaultMode: 0755 in the volume",
     },
     Hint {
         texts: &[&["permission denied"]],
-        applies: |pod, container| {
-            let contexts = [&container["securityContext"], &pod["spec"]["securityContext"]];
-            contexts.iter().any(|it| it["runAsNonRoot"] == true || it["runAsUser"].as_i64() > Some(0))
-                && contexts[1]["fsGroup"].is_null()
-                && (!values(&pod["spec"], "volumes.persistentVolumeClaim").is_empty() || has_private_files(pod))
-        },
+        applies: may_not_own_volume,
         cause: "the container does not run as root, and may not own its volume",
         remedy: "Set securityContext.fsGroup in the pod's spec",
     },
@@ -121,48 +113,75 @@ impl Hint {
     }
 }
 
-fn has_keys(volume: &Value) -> bool {
-    KEYED.iter().any(|source| !volume[source].is_null())
+fn has_secret_variables(pod: &Pod, spec: &core::Container) -> bool {
+    pod.references().iter().any(|source| match source.usage {
+        Use::Variable { container, .. } | Use::Environment(container) => {
+            source.is::<core::Secret>() && container.name == spec.name
+        }
+        _ => false,
+    })
 }
 
-/// Whether the pod mounts keys as files that only their owner or group may read.
-fn has_private_files(pod: &Document) -> bool {
-    let modes = KEYED.iter().flat_map(|source| {
-        ["defaultMode", "items.mode"]
-            .map(|field| values(&pod["spec"], &format!("volumes.{source}.{field}")))
-    });
-    modes.flatten().any(|mode| number(mode) & 0o004 == 0)
+/// Whether a container that is not root can meet files that only another user may open.
+fn may_not_own_volume(pod: &Pod, container: &core::Container) -> bool {
+    let own = container.security_context.or_zero();
+    let shared = pod.spec.or_zero().security_context.or_zero();
+    let is_user = [own.run_as_non_root, shared.run_as_non_root].contains(&Some(true))
+        || own.run_as_user.max(shared.run_as_user) > Some(0);
+    let is_private = |volume: &Volume| volume.claim().is_some() || has_private_files(volume);
+    is_user && shared.fs_group.is_none() && pod.volumes().iter().any(is_private)
+}
+
+/// Whether a volume's files are the keys of API objects.
+fn has_keys(volume: &Volume) -> bool {
+    volume.config_map.is_some() || volume.secret.is_some() || volume.projected.is_some()
+}
+
+/// Whether a volume has keys as files that only their owner or group may read.
+fn has_private_files(volume: &Volume) -> bool {
+    let (default, items) = if let Some(source) = &volume.config_map {
+        (source.default_mode, source.items.or_zero())
+    } else if let Some(source) = &volume.secret {
+        (source.default_mode, source.items.or_zero())
+    } else if let Some(source) = &volume.projected {
+        (source.default_mode, &[][..])
+    } else {
+        return false;
+    };
+    let modes = items.iter().map(|item| item.mode).chain([default]);
+    modes.flatten().any(|mode| mode & 0o004 == 0)
 }
 
 /// The path of a directory of keys that the container failed to mount on a file.
-fn mount_on_file<'a>(pod: &Document, container: &'a Value, lines: &[String]) -> Option<&'a str> {
-    let mut mounts = items(&container["volumeMounts"]).iter();
+fn mount_on_file<'a>(
+    pod: &Pod,
+    container: &'a core::Container,
+    lines: &[String],
+) -> Option<&'a str> {
+    let mut mounts = container.volume_mounts.or_zero().iter();
     let mount = mounts.find(|mount| {
-        let failure = format!("mount {}: ", text(&mount["mountPath"]));
+        let failure = format!("mount {}: ", mount.mount_path);
         let mut errors = lines
             .iter()
             .filter_map(|line| Some(line.split_once(&failure)?.1));
-        text(&mount["subPath"]).is_empty()
-            && has_keys(find(&pod["spec"]["volumes"], "name", text(&mount["name"])))
+        mount.sub_path.or_zero().is_empty()
+            && volume(pod, &mount.name).is_some_and(has_keys)
             && errors.any(|error| ["invalid argument", "not a directory"].contains(&error))
     })?;
-    mount["mountPath"].as_str()
+    Some(&mount.mount_path)
 }
 
-/// The path and volume of the mount that a container's program is in.
-fn mount_of_program<'a>(pod: &'a Document, container: &'a Value) -> Option<(&'a str, &'a Value)> {
-    let program = std::path::Path::new(container["command"][0].as_str()?);
-    let mounts = items(&container["volumeMounts"])
-        .iter()
-        .map(|it| (text(&it["mountPath"]), text(&it["name"])));
-    let (path, name) = mounts
-        .filter(|(path, _)| program.starts_with(path))
-        .max_by_key(|(path, _)| path.len())?;
-    Some((path, find(&pod["spec"]["volumes"], "name", name)))
+/// The mount that a container's program is in.
+fn mount_of_program(container: &core::Container) -> Option<&VolumeMount> {
+    let program = std::path::Path::new(container.command.or_zero().first()?);
+    let mounts = container.volume_mounts.or_zero().iter();
+    mounts
+        .filter(|mount| program.starts_with(&mount.mount_path))
+        .max_by_key(|mount| mount.mount_path.len())
 }
 
-/// Adds the likely cause of a failure. `container` is the spec of the one that fails, or null.
-pub(super) fn annotate(cause: Cause, pod: &Document, container: &Value) -> Cause {
+/// Adds the likely cause of a failure. `container` is the spec of the one that fails, or empty.
+pub(super) fn annotate(cause: Cause, pod: &Pod, container: &core::Container) -> Cause {
     match cause.code {
         // These have only general steps of their own.
         Code::CrashLoop
@@ -174,7 +193,7 @@ pub(super) fn annotate(cause: Cause, pod: &Document, container: &Value) -> Cause
     }
 }
 
-fn add_likely_cause(cause: Cause, pod: &Document, container: &Value) -> Cause {
+fn add_likely_cause(cause: Cause, pod: &Pod, container: &core::Container) -> Cause {
     // The evidence of other codes, such as a probe's output, means something else.
     let lines = match cause.code {
         Code::StartFailed | Code::MountFailed => cause.evidence.clone(),
@@ -214,7 +233,8 @@ fn add_likely_cause(cause: Cause, pod: &Document, container: &Value) -> Cause {
     {
         return cause;
     }
-    if text(&container["command"][0]).trim().contains(' ') {
+    let program = container.command.or_zero().first();
+    if program.is_some_and(|program| program.trim().contains(' ')) {
         let cause = cause.fact(
             "likely cause: the first item of command is taken for one file name, spaces included",
         );
@@ -223,7 +243,8 @@ fn add_likely_cause(cause: Cause, pod: &Document, container: &Value) -> Cause {
             pod,
             "Make the program and each argument separate items, or begin with sh and -c",
         )
-    } else if let Some((path, _)) = mount_of_program(pod, container) {
+    } else if let Some(mount) = mount_of_program(container) {
+        let path = &mount.mount_path;
         let cause = cause.fact(format!(
             "likely cause: the volume at {path} hides the image's files there"
         ));
@@ -238,11 +259,7 @@ fn add_likely_cause(cause: Cause, pod: &Document, container: &Value) -> Cause {
 }
 
 /// An error that a ready container repeats, up to the end of its log.
-pub(super) fn of_running(
-    pod: &Document,
-    container: Container<'_>,
-    log: &[String],
-) -> Option<Cause> {
+pub(super) fn of_running(pod: &Pod, container: Container<'_>, log: &[String]) -> Option<Cause> {
     let repeated = |matches: &dyn Fn(&str) -> bool| {
         let last = log
             .iter()
@@ -284,12 +301,14 @@ struct Denial {
 }
 
 impl Denial {
-    fn of(pod: &Document, line: &str) -> Option<Self> {
+    fn of(pod: &Pod, line: &str) -> Option<Self> {
         let account = format!(
             "{}:{}",
             pod.namespace(),
-            pod["spec"]["serviceAccountName"]
-                .as_str()
+            pod.spec
+                .or_zero()
+                .service_account_name
+                .as_deref()
                 .unwrap_or("default")
         );
         // A log in JSON escapes the quotes.
@@ -320,7 +339,7 @@ impl Denial {
         })
     }
 
-    fn add_to(&self, cause: Cause, pod: &Document) -> Cause {
+    fn add_to(&self, cause: Cause, pod: &Pod) -> Cause {
         let Self {
             account,
             verb,

@@ -1,14 +1,17 @@
 //! Ingresses: their backends, certificates and controller.
 
+use k8s_openapi::api::core::v1::{Service, ServicePort};
+use k8s_openapi::api::networking::v1::{
+    Ingress, IngressBackend, IngressClass, IngressServiceBackend,
+};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::BUNDLED;
-use pintle_kube_types::lookup::{items, text};
-use pintle_rest::Resource;
-use serde_json::Value;
 
-use super::document::{Document, plain};
+use super::document::Subject;
 use super::inquiry::{Inquiry, Need};
-use super::ports::protocol;
-use super::words::{count, some};
+use super::service_fields::{Protocol as _, ServiceFields as _, describe_port};
+use super::words::{count, plain, some};
 use super::{Cause, Code, Finding, Link, Severity, optional, referent, service};
 
 /// Seconds that a controller may take to publish an address.
@@ -16,23 +19,24 @@ const ADDRESS_TIMEOUT: i64 = 30;
 /// The name of the bundled controller's IngressClass, and of its Service in kube-system.
 const TRAEFIK: &str = "traefik";
 
-pub(super) async fn explain(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Finding {
-    let (spec, namespace) = (&ingress["spec"], ingress.namespace());
-    let mut backends = referent::values(spec, "defaultBackend");
-    backends.extend(referent::values(spec, "rules.http.paths.backend"));
-    if backends.is_empty() || backends.iter().any(|backend| backend["service"].is_null()) {
+pub(super) async fn explain(inquiry: &mut Inquiry<'_>, ingress: &Ingress) -> Finding {
+    let namespace = ingress.namespace();
+    let backends = backends(ingress);
+    if backends.is_empty() || backends.iter().any(|backend| backend.service.is_none()) {
         let what = format!("where {namespace}/{} sends requests", ingress.name());
         let reason = "only its controller knows a backend that is not a Service";
         inquiry.skip(&what, reason, Need::Caveat);
     }
     let (mut causes, mut names, mut seen) = (Vec::new(), Vec::new(), Vec::new());
     for backend in backends {
-        let backend = &backend["service"];
-        if backend.is_null() || seen.contains(&backend) {
+        let Some(backend) = &backend.service else {
+            continue;
+        };
+        if seen.contains(&backend) {
             continue;
         }
         seen.push(backend);
-        let name = text(&backend["name"]);
+        let name = backend.name.as_str();
         if !names.contains(&name) {
             if !inquiry.has_budget() {
                 break;
@@ -41,20 +45,20 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Fi
             causes.extend(service::backend(inquiry, namespace, name, Need::Verdict).await);
         }
         let service = inquiry
-            .get(&Resource::SERVICE, namespace, name, Need::Verdict)
+            .get::<Service>(namespace, name, Need::Verdict)
             .await
             .found();
         let Some(service) = service else { continue };
-        causes.extend(missing_port(ingress, &service, &backend["port"]));
+        let wanted = wanted_port(backend);
+        causes.extend(missing_port(ingress, &service, &wanted));
         // The verdict on a headless Service, or on one with other ports, does not vouch for this port.
-        let is_vouched =
-            service["spec"]["clusterIP"] != "None" && items(&service["spec"]["ports"]).len() < 2;
+        let is_vouched = !service.is_headless() && service.ports().len() < 2;
         let is_explained = |cause: &Cause| {
             cause.severity != Severity::Note && cause.chain.first() == Some(&service.link())
         };
-        if let Some(port) = tcp_port(&service, &backend["port"])
+        if let Some(port) = tcp_port(&service, &wanted)
             && !is_vouched
-            && service["spec"]["type"] != "ExternalName"
+            && service.type_() != "ExternalName"
             && !causes.iter().any(is_explained)
         {
             causes.extend(service::at_port(inquiry, &service, port).await);
@@ -62,7 +66,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Fi
     }
     causes.extend(referent::of_object(inquiry, ingress).await);
     // An address stays in the status after its controller is gone.
-    if !has_address(ingress) || spec["ingressClassName"] == TRAEFIK {
+    if !has_address(ingress) || ingress.spec.or_zero().ingress_class_name.or_zero() == TRAEFIK {
         causes.extend(controller(inquiry, ingress).await);
     }
     Finding::new(
@@ -71,14 +75,26 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Fi
     )
 }
 
-fn has_address(ingress: &Document) -> bool {
-    !items(&ingress["status"]["loadBalancer"]["ingress"]).is_empty()
+fn backends(ingress: &Ingress) -> Vec<&IngressBackend> {
+    let spec = ingress.spec.or_zero();
+    let rules = spec
+        .rules
+        .or_zero()
+        .iter()
+        .filter_map(|rule| rule.http.as_ref());
+    let routed = rules.flat_map(|http| &http.paths).map(|path| &path.backend);
+    spec.default_backend.iter().chain(routed).collect()
+}
+
+fn has_address(ingress: &Ingress) -> bool {
+    let balancer = ingress.status.or_zero().load_balancer.or_zero();
+    !balancer.ingress.or_zero().is_empty()
 }
 
 /// What is wrong with the Service or the pods of the bundled controller.
 async fn bundled(inquiry: &mut Inquiry<'_>) -> Vec<Cause> {
     let found = inquiry
-        .get(&Resource::SERVICE, "kube-system", TRAEFIK, Need::Detail)
+        .get::<Service>("kube-system", TRAEFIK, Need::Detail)
         .await;
     let Some(service) = found.found() else {
         return Vec::new();
@@ -88,14 +104,14 @@ async fn bundled(inquiry: &mut Inquiry<'_>) -> Vec<Cause> {
     causes
 }
 
-async fn controller(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Vec<Cause> {
-    let class = ingress["spec"]["ingressClassName"].as_str();
+async fn controller(inquiry: &mut Inquiry<'_>, ingress: &Ingress) -> Vec<Cause> {
+    let class = ingress.spec.or_zero().ingress_class_name.as_deref();
     let mut facts = vec![format!("ingressClassName: {}", class.unwrap_or("none"))];
-    if let Some(all) = inquiry
-        .all(&Resource::INGRESS_CLASS, "", Need::Detail)
-        .await
-    {
-        let known = format!("IngressClasses: {}", some(all.iter().map(Document::name)));
+    if let Some(all) = inquiry.all::<IngressClass>("", Need::Detail).await {
+        let known = format!(
+            "IngressClasses: {}",
+            some(all.iter().map(IngressClass::name))
+        );
         if let Some(name) = class.filter(|name| all.iter().all(|it| it.name() != *name)) {
             let link = Link::new("IngressClass", "", name);
             let mut cause = referent::missing(ingress, "spec.ingressClassName", link).fact(known);
@@ -117,9 +133,8 @@ async fn controller(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Vec<Cause>
             let cause = optional::traefik(inquiry, cause.shared(summary)).await;
             return vec![cause.advise("Or install another ingress controller")];
         }
-        let is_bundled = |it: &Document| {
-            it.name() == class.unwrap_or(TRAEFIK)
-                && it["metadata"]["annotations"][BUNDLED].is_string()
+        let is_bundled = |it: &IngressClass| {
+            it.name() == class.unwrap_or(TRAEFIK) && it.annotation(BUNDLED).is_some()
         };
         if all.iter().any(is_bundled) {
             let causes = bundled(inquiry).await;
@@ -143,30 +158,38 @@ async fn controller(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Vec<Cause>
     Vec::new()
 }
 
-/// The field of a Service's port that `wanted` refers to, and its value.
-fn port_key(wanted: &Value) -> (&str, &Value) {
-    match text(&wanted["name"]) {
-        "" => ("port", &wanted["number"]),
-        _ => ("name", &wanted["name"]),
+/// The name or number of the Service's port that a backend refers to.
+fn wanted_port(backend: &IngressServiceBackend) -> IntOrString {
+    let port = backend.port.clone().unwrap_or_default();
+    match port.name {
+        Some(name) if !name.is_empty() => IntOrString::String(name),
+        _ => IntOrString::Int(port.number.unwrap_or_default()),
     }
 }
 
-fn tcp_port<'a>(service: &'a Document, wanted: &Value) -> Option<&'a Value> {
-    let (field, wanted) = port_key(wanted);
-    let mut ports = items(&service["spec"]["ports"]).iter();
-    ports.find(|port| port[field] == *wanted && protocol(port) == "TCP")
+fn tcp_port<'a>(service: &'a Service, wanted: &IntOrString) -> Option<&'a ServicePort> {
+    let mut ports = service
+        .ports()
+        .iter()
+        .filter(|port| port.protocol() == "TCP");
+    ports.find(|port| match wanted {
+        IntOrString::Int(number) => port.port == *number,
+        IntOrString::String(name) => port.name.as_ref() == Some(name),
+    })
 }
 
-/// The cause, if `user` names a TCP port that the Service lacks. `wanted` has its `name` or `number`.
-pub(super) fn missing_port(user: &Document, service: &Document, wanted: &Value) -> Option<Cause> {
-    if service["spec"]["type"] == "ExternalName" || tcp_port(service, wanted).is_some() {
+/// The cause, if `user` names a TCP port that the Service lacks.
+pub(super) fn missing_port(
+    user: &dyn Subject,
+    service: &Service,
+    wanted: &IntOrString,
+) -> Option<Cause> {
+    if service.type_() == "ExternalName" || tcp_port(service, wanted).is_some() {
         return None;
     }
-    let ((_, wanted), ports) = (port_key(wanted), items(&service["spec"]["ports"]));
-    let has = some(ports.iter().map(|port| match text(&port["name"]) {
-        "" => format!("{}/{}", port["port"], protocol(port)),
-        name => format!("{}/{} ({name})", port["port"], protocol(port)),
-    }));
+    let ports = service.ports().iter();
+    let has =
+        some(ports.map(|port| describe_port(port.port, port.protocol(), port.name.or_zero())));
     let summary = format!("Service {} has no port {}", service.name(), plain(wanted));
     let cause = Cause::problem(Code::BackendMissing, summary)
         .at(service.link())

@@ -6,18 +6,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{self as core, Pod};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_kube_types::LabelSelector;
-use pintle_kube_types::access::ObjectExt as _;
-use pintle_kube_types::lookup::text;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
-use pintle_rest::{Api, ApiError, ApiPath, Object, Resource};
+use pintle_rest::{Api, ApiError, ApiPath, Kind, Object, Resource};
 use pintle_util::sort::Order as _;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use super::advice::Change;
 use super::budget::Coverage;
 use super::catalog::Catalog;
-use super::document::{Document, number, time};
+use super::document::{Document, Subject};
 use super::words::{duration, shorten};
 use super::{Cause, NotChecked, Severity};
 
@@ -42,16 +43,16 @@ pub(super) enum Need {
 }
 
 /// The result of reading one object.
-pub(super) enum Lookup {
-    Found(Box<Document>),
+pub(super) enum Lookup<T> {
+    Found(Box<T>),
     Missing,
     NotChecked,
 }
 
-impl Lookup {
-    pub(super) fn found(self) -> Option<Document> {
+impl<T> Lookup<T> {
+    pub(super) fn found(self) -> Option<T> {
         match self {
-            Self::Found(document) => Some(*document),
+            Self::Found(object) => Some(*object),
             Self::Missing | Self::NotChecked => None,
         }
     }
@@ -67,7 +68,7 @@ pub(super) struct Event {
     pub(super) container: String,
     /// Seconds since it last occurred.
     pub(super) age: i64,
-    count: i64,
+    count: i32,
 }
 
 impl Event {
@@ -106,9 +107,10 @@ pub(super) struct Inquiry<'a> {
     /// By namespace.
     pub(super) coverage: HashMap<String, Coverage>,
     /// The NetworkPolicies of each namespace, with their `podSelector`s.
-    pub(super) policies: HashMap<String, Vec<(LabelSelector, Document)>>,
+    pub(super) policies: HashMap<String, Vec<(LabelSelector, NetworkPolicy)>>,
     /// What each advised change would destroy or strand.
     pub(super) losses: HashMap<Change, Vec<String>>,
+    pub(super) snapshots: super::filters::Snapshots,
     /// How often a required check could not be made.
     pub(super) gaps: usize,
     /// Only verdicts are wanted, so logs and notes about running pods are left out.
@@ -134,6 +136,7 @@ impl<'a> Inquiry<'a> {
             coverage: HashMap::new(),
             policies: HashMap::new(),
             losses: HashMap::new(),
+            snapshots: super::filters::Snapshots::default(),
             gaps: 0,
             is_brief: false,
             is_lenient: false,
@@ -205,8 +208,8 @@ impl<'a> Inquiry<'a> {
     }
 
     /// `3m ago`.
-    pub(super) fn ago(&self, value: &Value) -> String {
-        match time(value) {
+    pub(super) fn ago(&self, time: Option<Timestamp>) -> String {
+        match time {
             Some(time) => format!("{} ago", duration(self.age(Some(time)))),
             None => "at an unknown time".to_owned(),
         }
@@ -235,9 +238,9 @@ impl<'a> Inquiry<'a> {
             self.skip(&object.link().to_string(), &reason, Need::Verdict);
             return false;
         }
-        let enters = !self.path.contains(&object.meta.uid) && self.spend();
+        let enters = !self.path.iter().any(|uid| uid == object.uid()) && self.spend();
         if enters {
-            self.path.push(object.meta.uid.clone());
+            self.path.push(object.uid().to_owned());
         }
         enters
     }
@@ -247,21 +250,35 @@ impl<'a> Inquiry<'a> {
     }
 
     /// The causes below another object.
-    pub(super) async fn follow(&mut self, object: &Document) -> Vec<Cause> {
-        let uid = &object.meta.uid;
+    pub(super) async fn follow(&mut self, object: &dyn Subject) -> Vec<Cause> {
+        let uid = object.uid();
         if let Some((known, gaps)) = self.survey.as_ref().and_then(|it| it.explained.get(uid)) {
             self.gaps += gaps;
             return known.clone();
         }
         let gaps = self.gaps;
-        let causes = super::explain(self, object).await.causes;
+        let Some(document) = self.document(object) else {
+            return Vec::new();
+        };
+        let causes = super::explain(self, &document).await.causes;
         // If this ended a cycle, the outer call for the same object replaces the entry.
         if let Some(survey) = &mut self.survey {
-            survey
-                .explained
-                .insert(uid.clone(), (causes.clone(), usize::from(self.gaps > gaps)));
+            survey.explained.insert(
+                uid.to_owned(),
+                (causes.clone(), usize::from(self.gaps > gaps)),
+            );
         }
         causes
+    }
+
+    /// An object of a built-in type, for the functions that take any kind.
+    pub(super) fn document(&mut self, object: &dyn Subject) -> Option<Document> {
+        self.decoded(
+            object.kind(),
+            object.name(),
+            object.document(),
+            Need::Verdict,
+        )
     }
 
     /// Records a check that could not be made.
@@ -317,12 +334,8 @@ impl<'a> Inquiry<'a> {
     }
 
     /// Gets what the API reads from a pod's node.
-    pub(super) async fn via_node(
-        &mut self,
-        pod: &Document,
-        path: &ApiPath,
-    ) -> Result<Bytes, ApiError> {
-        let node = text(&pod["spec"]["nodeName"]);
+    pub(super) async fn via_node(&mut self, pod: &Pod, path: &ApiPath) -> Result<Bytes, ApiError> {
+        let node = pod.node_name();
         if let Some(error) = self.silent_nodes.get(node) {
             return Err(error.clone());
         }
@@ -366,13 +379,31 @@ impl<'a> Inquiry<'a> {
         }
     }
 
-    pub(super) async fn get(
+    /// Reads an object of a built-in kind.
+    pub(super) async fn get<T: Kind>(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        need: Need,
+    ) -> Lookup<T> {
+        match self.get_any(&T::RESOURCE, namespace, name, need).await {
+            Lookup::Found(document) => {
+                let typed = self.decode_for(&document.object, need);
+                typed.map_or(Lookup::NotChecked, |typed| Lookup::Found(Box::new(typed)))
+            }
+            Lookup::Missing => Lookup::Missing,
+            Lookup::NotChecked => Lookup::NotChecked,
+        }
+    }
+
+    /// Reads an object of any kind.
+    pub(super) async fn get_any(
         &mut self,
         resource: &Resource,
         namespace: &str,
         name: &str,
         need: Need,
-    ) -> Lookup {
+    ) -> Lookup<Document> {
         let listed = self
             .catalog()
             .and_then(|it| it.get(resource, namespace, name));
@@ -386,10 +417,10 @@ impl<'a> Inquiry<'a> {
         if result.as_ref().is_err_and(ApiError::is_not_found) {
             return Lookup::Missing;
         }
-        let result = result.and_then(|object| Document::new(resource, &object));
-        let what = format!("{}/{name}", resource.kind.to_lowercase());
-        let document = self.checked(&what, result, need);
-        document.map_or(Lookup::NotChecked, |it| Lookup::Found(Box::new(it)))
+        match self.decoded(&resource.kind, name, result, need) {
+            Some(object) => Lookup::Found(Box::new(Document::new(resource, object))),
+            None => Lookup::NotChecked,
+        }
     }
 
     /// A list whose items are not decoded yet.
@@ -425,42 +456,108 @@ impl<'a> Inquiry<'a> {
         Some(objects)
     }
 
-    pub(super) fn decode(&mut self, resource: &Resource, object: &Object) -> Option<Document> {
-        let result = Document::new(resource, object);
-        self.checked(&resource.plural, result, Need::Verdict)
+    /// The value of an object that could be decoded. Any other is reported by its name.
+    pub(super) fn decoded<T>(
+        &mut self,
+        kind: &str,
+        name: &str,
+        result: Result<T, ApiError>,
+        need: Need,
+    ) -> Option<T> {
+        let what = || format!("{}/{name}", kind.to_lowercase());
+        result
+            .inspect_err(|error| self.skip(&what(), &error.to_string(), need))
+            .ok()
+    }
+
+    /// Decodes an object of a built-in kind.
+    pub(super) fn decode<T: Kind>(&mut self, object: &Object) -> Option<T> {
+        self.decode_for(object, Need::Verdict)
+    }
+
+    /// The same for an object that the verdict may not depend on.
+    pub(super) fn decode_for<T: Kind>(&mut self, object: &Object, need: Need) -> Option<T> {
+        self.content(T::KIND, object, object.decode(), need)
+    }
+
+    /// The decoded content of an object. A failure in a survey also names the namespace, where names can repeat.
+    fn content<T>(
+        &mut self,
+        kind: &str,
+        object: &Object,
+        result: Result<T, ApiError>,
+        need: Need,
+    ) -> Option<T> {
+        let name = object.name();
+        let namespace = object.namespace();
+        if result.is_err() && self.is_survey() && !namespace.is_empty() {
+            return self.decoded(
+                kind,
+                &format!("{name} in namespace {namespace}"),
+                result,
+                need,
+            );
+        }
+        self.decoded(kind, name, result, need)
+    }
+
+    /// Decodes the fields that a struct names, of a kind that has no type in `k8s_openapi`.
+    pub(super) fn parse<T: DeserializeOwned>(&mut self, document: &Document) -> Option<T> {
+        let result = document.object.parse();
+        self.content(document.kind(), &document.object, result, Need::Verdict)
     }
 
     /// The objects of a namespace (of all, if it is empty) that `wanted` accepts.
-    pub(super) async fn select(
+    pub(super) async fn select<T: Kind>(
         &mut self,
-        resource: &Resource,
         namespace: &str,
         need: Need,
         wanted: &(dyn Fn(&Object) -> bool + Sync),
-    ) -> Option<Vec<Document>> {
-        let path = resource.collection(namespace);
-        let all = self.list(resource, &path, need).await?;
+    ) -> Option<Vec<T>> {
+        let path = T::RESOURCE.collection(namespace);
+        let all = self.list(&T::RESOURCE, &path, need).await?;
         let wanted = all.iter().filter(|object| wanted(object));
-        wanted.map(|it| self.decode(resource, it)).collect()
+        self.decode_all(wanted, need)
+    }
+
+    /// All of the objects, or `None` if one cannot be decoded. Each such one is recorded.
+    pub(super) fn decode_all<'o, T: Kind>(
+        &mut self,
+        objects: impl Iterator<Item = &'o Object>,
+        need: Need,
+    ) -> Option<Vec<T>> {
+        let decoded: Vec<Option<T>> = objects
+            .map(|object| self.decode_for(object, need))
+            .collect();
+        decoded.into_iter().collect()
     }
 
     /// The objects of a namespace, or of all if it is empty.
-    pub(super) async fn all(
+    pub(super) async fn all<T: Kind>(&mut self, namespace: &str, need: Need) -> Option<Vec<T>> {
+        self.select(namespace, need, &|_| true).await
+    }
+
+    /// The same for any kind.
+    pub(super) async fn all_any(
         &mut self,
         resource: &Resource,
         namespace: &str,
         need: Need,
     ) -> Option<Vec<Document>> {
-        self.select(resource, namespace, need, &|_| true).await
+        let path = resource.collection(namespace);
+        let all = self.list(resource, &path, need).await?;
+        let all = all.iter().cloned();
+        Some(all.map(|object| Document::new(resource, object)).collect())
     }
 
     /// The objects that have this owner, not decoded yet.
     pub(super) async fn dependents(
         &mut self,
         resource: &Resource,
-        owner: &Document,
+        owner: &dyn Subject,
     ) -> Vec<Object> {
-        let (namespace, uid) = (owner.namespace(), &owner.meta.uid);
+        let namespace = owner.namespace();
+        let uid = owner.uid();
         if let Some(owned) = self
             .catalog()
             .and_then(|it| it.owned(resource, namespace, uid))
@@ -478,48 +575,64 @@ impl<'a> Inquiry<'a> {
     }
 
     /// The objects that have this owner, the newest first.
-    pub(super) async fn owned(&mut self, resource: &Resource, owner: &Document) -> Vec<Document> {
-        let owned = self.dependents(resource, owner).await;
-        let mut owned: Vec<Document> = owned
-            .iter()
-            .filter_map(|it| self.decode(resource, it))
-            .collect();
-        owned.order_by_cached_key(|it| std::cmp::Reverse((it.created(), it.name().to_owned())));
+    pub(super) async fn owned<T: Kind>(&mut self, owner: &dyn Subject) -> Vec<T> {
+        let owned = self.owned_any(&T::RESOURCE, owner).await;
+        let owned = owned.iter();
         owned
+            .filter_map(|document| self.decode(&document.object))
+            .collect()
+    }
+
+    /// The same for any kind.
+    pub(super) async fn owned_any(
+        &mut self,
+        resource: &Resource,
+        owner: &dyn Subject,
+    ) -> Vec<Document> {
+        let mut owned = self.dependents(resource, owner).await;
+        owned.order_by_cached_key(|object| {
+            std::cmp::Reverse((object.created(), object.name().to_owned()))
+        });
+        let owned = owned.into_iter();
+        owned
+            .map(|object| Document::new(resource, object))
+            .collect()
     }
 
     /// The Events of this very object, not those of an earlier one with its name; the newest first.
-    pub(super) async fn events(&mut self, object: &Document, need: Need) -> Vec<Event> {
+    pub(super) async fn events(&mut self, object: &dyn Subject, need: Need) -> Vec<Event> {
         let path = Resource::EVENT
             .collection(object.namespace())
-            .field("involvedObject.uid", &object.meta.uid);
+            .field("involvedObject.uid", object.uid());
         let is_cluster_scoped = object.namespace().is_empty();
         let all = self.list(&Resource::EVENT, &path, need).await;
         let mut events = Vec::new();
         for object in all.as_deref().unwrap_or_default().iter().rev() {
-            let Some(event) = self.decode(&Resource::EVENT, object) else {
+            let Some(event) = self.decode_for::<core::Event>(object, need) else {
                 continue;
             };
             // A tenant can give an Event in its own namespace the UID of a Node.
             if is_cluster_scoped && !matches!(event.namespace(), "default" | "kube-system") {
                 continue;
             }
-            let last = time(&event["series"]["lastObservedTime"])
-                .or_else(|| time(&event["lastTimestamp"]))
-                .or_else(|| time(&event["eventTime"]))
-                .or_else(|| event.created());
-            let message = text(&event["message"]).trim();
+            let series = event.series.as_ref();
+            let observed = series.and_then(|series| series.last_observed_time.as_ref());
+            let last = (observed.map(|time| time.0))
+                .or(event.last_timestamp.as_ref().map(|time| time.0))
+                .or(event.event_time.as_ref().map(|time| time.0))
+                .or(event.created());
+            let message = event.message.or_zero().trim();
             let message = reason::COMBINED.parse(message).map_or(message, |it| it[0]);
-            let field = text(&event["involvedObject"]["fieldPath"]);
+            let field = event.involved_object.field_path.or_zero();
             events.push(Event {
-                is_warning: event["type"] == "Warning",
-                reason: text(&event["reason"]).to_owned(),
+                is_warning: event.type_.or_zero() == "Warning",
+                reason: event.reason.or_zero().to_owned(),
                 message: message.to_owned(),
                 container: super::words::between(field, "{", "}")
                     .unwrap_or_default()
                     .to_owned(),
                 age: self.age(last),
-                count: number(&event["count"]),
+                count: event.count.unwrap_or_default(),
             });
         }
         // Times are whole seconds; within one, a warning counts as the later Event.

@@ -4,27 +4,23 @@
 
 use std::net::SocketAddr;
 
+use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
+use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::connection::Isolation;
-use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::{LabelSelector, cluster_dns};
 use pintle_reason::{NO_INGRESS_RULE, TO_PORT};
-use pintle_rest::{ApiError, Meta, Object, Resource};
-use serde_json::Value;
+use pintle_rest::{ApiError, Object, Resource};
 
-use super::document::{Document, has_ended, plain, selector, time};
+use super::document::{Subject as _, selector};
 use super::inquiry::{Event, Inquiry, Need};
 use super::missing_rules::MissingRules;
-use super::ports::{declared, protocol, samples, target};
-use super::words::{Command, between, count, kubectl, some};
+use super::ports::{declared, samples, target};
+use super::service_fields::{Protocol as _, ServiceFields as _};
+use super::words::{Command, between, count, kubectl, plain, some};
 use super::{Cause, Code, Finding, Severity, cluster_policy, workload};
 
-const POLICY: Resource = Resource::new(
-    "networking.k8s.io",
-    "v1",
-    "networkpolicies",
-    "NetworkPolicy",
-    true,
-);
 pub(super) const ALLOW_DNS: &str = "Allow egress to UDP and TCP port 53 of the nameserver; cluster DNS is k8s-app=kube-dns in kube-system";
 const ENFORCED: &str = "what NetworkPolicies allow";
 /// Seconds for which a denial counts as current. A node reports repeated ones at least every 5 minutes.
@@ -40,87 +36,122 @@ pub(super) enum Direction {
     Egress,
 }
 
+/// An ingress or egress rule. An empty list matches everything.
+struct Rule<'a> {
+    ports: &'a [NetworkPolicyPort],
+    peers: &'a [NetworkPolicyPeer],
+}
+
 impl Direction {
-    /// Its entry in `policyTypes`, the field with its rules, and their field with the peers.
-    fn fields(self) -> [&'static str; 3] {
+    fn applies(self, policy: &NetworkPolicy) -> bool {
+        let wanted = match self {
+            Self::Ingress => "Ingress",
+            Self::Egress => "Egress",
+        };
+        let types = policy.spec.or_zero().policy_types.or_zero();
+        types.iter().any(|type_| type_ == wanted)
+    }
+
+    fn rules(self, policy: &NetworkPolicy) -> Vec<Rule<'_>> {
+        let spec = policy.spec.or_zero();
         match self {
-            Self::Ingress => ["Ingress", "ingress", "from"],
-            Self::Egress => ["Egress", "egress", "to"],
+            Self::Ingress => (spec.ingress.or_zero().iter())
+                .map(|rule| Rule {
+                    ports: rule.ports.or_zero(),
+                    peers: rule.from.or_zero(),
+                })
+                .collect(),
+            Self::Egress => (spec.egress.or_zero().iter())
+                .map(|rule| Rule {
+                    ports: rule.ports.or_zero(),
+                    peers: rule.to.or_zero(),
+                })
+                .collect(),
         }
     }
+}
 
-    fn applies(self, policy: &Document) -> bool {
-        items(&policy["spec"]["policyTypes"])
-            .iter()
-            .any(|it| it == self.fields()[0])
-    }
-
-    fn rules(self, policy: &Document) -> &[Value] {
-        items(&policy["spec"][self.fields()[1]])
-    }
+fn pod_selector(policy: &NetworkPolicy) -> LabelSelector {
+    selector(policy.spec.or_zero().pod_selector.as_ref())
 }
 
 /// The policies that isolate a pod.
 pub(super) async fn isolating(
     inquiry: &mut Inquiry<'_>,
-    pod: &Meta,
+    pod: &Pod,
     direction: Direction,
     need: Need,
-) -> Vec<Document> {
-    if !inquiry.policies.contains_key(&pod.namespace)
-        && let Some(all) = inquiry.all(&POLICY, &pod.namespace, need).await
+) -> Vec<NetworkPolicy> {
+    let namespace = pod.namespace();
+    if !inquiry.policies.contains_key(namespace)
+        && let Some(all) = inquiry.all::<NetworkPolicy>(namespace, need).await
     {
         let parsed = all
             .into_iter()
-            .map(|it| (selector(&it["spec"]["podSelector"]), it));
+            .map(|policy| (pod_selector(&policy), policy));
         inquiry
             .policies
-            .insert(pod.namespace.clone(), parsed.collect());
+            .insert(namespace.to_owned(), parsed.collect());
     }
-    let all = inquiry.policies.get(&pod.namespace).into_iter().flatten();
-    all.filter(|(pods, it)| pods.matches_labels(Some(&pod.labels)) && direction.applies(it))
-        .map(|(_, it)| it.clone())
-        .collect()
+    let all = inquiry.policies.get(namespace).into_iter().flatten();
+    all.filter(|(pods, policy)| {
+        pods.matches_labels(Some(pod.labels())) && direction.applies(policy)
+    })
+    .map(|(_, policy)| policy.clone())
+    .collect()
 }
 
-fn describe_peer(peer: &Value, namespace: &str) -> String {
-    if let Some(cidr) = peer["ipBlock"]["cidr"].as_str() {
-        return match items(&peer["ipBlock"]["except"]) {
-            [] => cidr.to_owned(),
-            except => format!("{cidr} (except {})", some(except.iter().map(text))),
+fn describe_peer(peer: &NetworkPolicyPeer, namespace: &str) -> String {
+    if let Some(block) = &peer.ip_block {
+        return match block.except.or_zero() {
+            [] => block.cidr.clone(),
+            except => format!("{} (except {})", block.cidr, some(except)),
         };
     }
-    let matching = |noun: &str, field: &str| match selector(&peer[field]) {
-        it if it.is_everything() => format!("all {noun}"),
-        it => format!("{noun} {{{it}}}"),
+    let matching = |noun: &str, wanted: LabelSelector| {
+        if wanted.is_everything() {
+            format!("all {noun}")
+        } else {
+            format!("{noun} {{{wanted}}}")
+        }
     };
-    let pods = matching("pods", "podSelector");
-    if peer["namespaceSelector"].is_null() {
-        format!("{pods} in namespace {namespace}")
-    } else {
-        format!("{pods} in {}", matching("namespaces", "namespaceSelector"))
+    let pods = matching("pods", selector(peer.pod_selector.as_ref()));
+    match &peer.namespace_selector {
+        None => format!("{pods} in namespace {namespace}"),
+        Some(wanted) => format!(
+            "{pods} in {}",
+            matching("namespaces", selector(Some(wanted)))
+        ),
     }
 }
 
-fn describe_rules(policy: &Document, direction: Direction) -> Vec<String> {
-    let ([_, noun, towards], name) = (direction.fields(), policy.name());
-    let port = |it: &Value| match (&it["port"], &it["endPort"]) {
-        (Value::Null, _) => protocol(it).to_owned(),
-        (port, Value::Null) => format!("{}/{}", plain(port), protocol(it)),
-        (first, last) => format!("{first}-{last}/{}", protocol(it)),
+fn describe_rules(policy: &NetworkPolicy, direction: Direction) -> Vec<String> {
+    let name = policy.name();
+    let (noun, towards) = match direction {
+        Direction::Ingress => ("ingress", "from"),
+        Direction::Egress => ("egress", "to"),
     };
-    let rule = |rule: &Value| {
-        let ports = match items(&rule["ports"]) {
+    let port = |port: &NetworkPolicyPort| match (&port.port, port.end_port) {
+        (None, _) => port.protocol().to_owned(),
+        (Some(only), None) => format!("{}/{}", plain(only), port.protocol()),
+        (Some(first), Some(last)) => format!("{}-{last}/{}", plain(first), port.protocol()),
+    };
+    let rule = |rule: &Rule<'_>| {
+        let ports = match rule.ports {
             [] => "all ports".to_owned(),
             ports => some(ports.iter().map(port)),
         };
-        let peers = match items(&rule[towards]) {
+        let peers = match rule.peers {
             [] => "anywhere".to_owned(),
-            peers => some(peers.iter().map(|it| describe_peer(it, policy.namespace()))),
+            peers => some(
+                peers
+                    .iter()
+                    .map(|peer| describe_peer(peer, policy.namespace())),
+            ),
         };
         format!("NetworkPolicy {name} allows {ports} {towards} {peers}")
     };
-    match direction.rules(policy) {
+    match &direction.rules(policy)[..] {
         [] => vec![format!("NetworkPolicy {name} allows no {noun}")],
         rules => rules.iter().map(rule).collect(),
     }
@@ -129,7 +160,7 @@ fn describe_rules(policy: &Document, direction: Direction) -> Vec<String> {
 /// Adds the policies' rules as evidence, and ends the chain at the policy to edit.
 pub(super) fn blame(
     cause: Cause,
-    policies: &[Document],
+    policies: &[NetworkPolicy],
     direction: Direction,
     advice: &str,
 ) -> Cause {
@@ -139,7 +170,7 @@ pub(super) fn blame(
 }
 
 /// The same, with the command that adds the missing egress rules.
-pub(super) fn prescribe(cause: Cause, policies: &[Document], missing: &MissingRules) -> Cause {
+pub(super) fn prescribe(cause: Cause, policies: &[NetworkPolicy], missing: &MissingRules) -> Cause {
     let advice = missing.advice();
     blame_with(cause, policies, Direction::Egress, &advice, &|it| {
         missing.command(it)
@@ -148,10 +179,10 @@ pub(super) fn prescribe(cause: Cause, policies: &[Document], missing: &MissingRu
 
 fn blame_with(
     cause: Cause,
-    policies: &[Document],
+    policies: &[NetworkPolicy],
     direction: Direction,
     advice: &str,
-    command: &dyn Fn(&Document) -> Option<Command>,
+    command: &dyn Fn(&NetworkPolicy) -> Option<Command>,
 ) -> Cause {
     let mut rules = policies.iter().flat_map(|it| describe_rules(it, direction));
     let cause = cause.facts(rules.by_ref().take(MAX_RULES));
@@ -172,12 +203,12 @@ fn blame_with(
 /// What the pod's node enforces at one of its ports.
 async fn enforced(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     port: u16,
     protocol: &str,
 ) -> Option<Isolation> {
-    let to = SocketAddr::new(text(&pod["status"]["podIP"]).parse().ok()?, port);
-    let node = Resource::NODE.object("", text(&pod["spec"]["nodeName"]));
+    let to = SocketAddr::new(pod.status.or_zero().pod_ip.or_zero().parse().ok()?, port);
+    let node = Resource::NODE.object("", pod.node_name());
     let path = node
         .join("proxy")
         .join("isolation")
@@ -192,19 +223,19 @@ async fn enforced(
 /// Checks that a client may connect to the Service, with one of the ready pods of each controller.
 pub(super) async fn check(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
+    service: &Service,
     ready: &[&Object],
 ) -> Vec<Cause> {
     let mut causes = Vec::new();
     for (pod, size) in samples(inquiry, ready) {
-        let policies = isolating(inquiry, &pod.meta, Direction::Ingress, Need::Verdict).await;
-        if policies.is_empty() || pod["spec"]["hostNetwork"] == true {
+        let policies = isolating(inquiry, &pod, Direction::Ingress, Need::Verdict).await;
+        if policies.is_empty() || pod.host_network() {
             continue;
         }
         let cause = if policies
             .iter()
             .all(|it| Direction::Ingress.rules(it).is_empty())
-            && !cluster_policy::may_accept_ingress(inquiry.api()).await
+            && !cluster_policy::may_accept_ingress(inquiry).await
         {
             Some(Cause::problem(
                 Code::Isolated,
@@ -231,13 +262,15 @@ pub(super) async fn check(
 }
 
 /// A connection of the pod that its present policies have denied.
-pub(super) async fn denied(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<Cause> {
-    let policies = isolating(inquiry, &pod.meta, Direction::Egress, Need::Detail).await;
+pub(super) async fn denied(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Option<Cause> {
+    let policies = isolating(inquiry, pod, Direction::Egress, Need::Detail).await;
     let writes = policies
         .iter()
-        .flat_map(|it| items(&it["metadata"]["managedFields"]))
-        .map(|it| time(&it["time"]));
-    let changed = writes.chain(policies.iter().map(Document::created)).max()?;
+        .flat_map(|policy| policy.metadata.managed_fields.or_zero())
+        .map(|write| write.time.as_ref().map(|time| time.0));
+    let changed = writes
+        .chain(policies.iter().map(NetworkPolicy::created))
+        .max()?;
     let unchanged_for =
         changed.map_or(CURRENT_DENIAL, |_| inquiry.age(changed).min(CURRENT_DENIAL));
     let events = inquiry.events(pod, Need::Detail).await;
@@ -282,37 +315,42 @@ fn destination(message: &str) -> Option<SocketAddr> {
 }
 
 /// Whether an ingress rule applies to a port of the pod.
-fn covers(rule: &Value, pod: &Document, number: u16, wanted: &str) -> bool {
-    let matches = |port: &Value| match &port["port"] {
-        Value::Null => true,
-        name @ Value::String(_) => declared(pod).any(|it| {
-            it["name"] == *name && it["containerPort"] == number && protocol(it) == wanted
+fn covers(rule: &Rule<'_>, pod: &Pod, number: u16, wanted: &str) -> bool {
+    let number = i32::from(number);
+    let matches = |port: &NetworkPolicyPort| match &port.port {
+        None => true,
+        Some(IntOrString::String(name)) => declared(pod).any(|own| {
+            own.name.as_ref() == Some(name)
+                && own.container_port == number
+                && own.protocol() == wanted
         }),
-        first => {
-            let (first, last) = (first.as_i64(), port["endPort"].as_i64());
-            (first..=last.or(first)).contains(&Some(number.into()))
+        Some(IntOrString::Int(first)) => {
+            (*first..=port.end_port.unwrap_or(*first)).contains(&number)
         }
     };
-    let ports = items(&rule["ports"]);
-    ports.is_empty() || ports.iter().any(|it| protocol(it) == wanted && matches(it))
+    rule.ports.is_empty()
+        || rule
+            .ports
+            .iter()
+            .any(|port| port.protocol() == wanted && matches(port))
 }
 
 /// Whether a peer selects the pods that a workload will create, such as an idle CronJob.
-async fn selects_workload(inquiry: &mut Inquiry<'_>, peer: &Value, own: &str) -> bool {
-    if !peer["ipBlock"].is_null() {
+async fn selects_workload(inquiry: &mut Inquiry<'_>, peer: &NetworkPolicyPeer, own: &str) -> bool {
+    if peer.ip_block.is_some() {
         return false;
     }
-    let namespaces = if peer["namespaceSelector"].is_null() {
+    let namespaces = if peer.namespace_selector.is_none() {
         vec![own.to_owned()]
     } else {
-        let wanted = selector(&peer["namespaceSelector"]);
-        let all = inquiry.all(&Resource::NAMESPACE, "", Need::Detail).await;
+        let wanted = selector(peer.namespace_selector.as_ref());
+        let all = inquiry.all::<Namespace>("", Need::Detail).await;
         let all = all.iter().flatten();
-        let selected = all.filter(|it| wanted.matches_labels(Some(&it.meta.labels)));
+        let selected = all.filter(|it| wanted.matches_labels(Some(it.labels())));
         let names = selected.map(|it| it.name().to_owned());
         names.take(MAX_NAMESPACES).collect()
     };
-    let pods = selector(&peer["podSelector"]);
+    let pods = selector(peer.pod_selector.as_ref());
     for namespace in namespaces {
         if workload::would_match(inquiry, &namespace, &pods).await {
             return true;
@@ -324,17 +362,17 @@ async fn selects_workload(inquiry: &mut Inquiry<'_>, peer: &Value, own: &str) ->
 /// A problem if no port admits a client. A port for metrics, say, may be closed on purpose.
 async fn restricted(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
-    pod: &Document,
-    policies: &[Document],
+    service: &Service,
+    pod: &Pod,
+    policies: &[NetworkPolicy],
 ) -> Option<Cause> {
     let (mut closed, mut facts, mut is_reachable, mut is_open) =
         (Vec::new(), Vec::new(), false, true);
-    for port in items(&service["spec"]["ports"]) {
+    for port in service.ports() {
         let Some(Ok(number)) = target(pod, port).map(u16::try_from) else {
             continue;
         };
-        let found = enforced(inquiry, pod, number, protocol(port)).await?;
+        let found = enforced(inquiry, pod, number, port.protocol()).await?;
         is_open &= found.is_open;
         match found.clients {
             None => {
@@ -347,8 +385,8 @@ async fn restricted(
             }
             Some(0) => {
                 let rules = policies.iter().flat_map(|it| Direction::Ingress.rules(it));
-                let rules = rules.filter(|it| covers(it, pod, number, protocol(port)));
-                let peers: Vec<_> = rules.flat_map(|it| items(&it["from"])).collect();
+                let rules = rules.filter(|it| covers(it, pod, number, port.protocol()));
+                let peers: Vec<_> = rules.flat_map(|rule| rule.peers).collect();
                 let mut has_workload = false;
                 for peer in peers {
                     has_workload = has_workload
@@ -360,11 +398,11 @@ async fn restricted(
                         "port {number} admits a workload that has no running pod now"
                     ));
                 }
-                closed.push(format!("{number}/{}", protocol(port)));
-                facts.extend((port["port"] != number).then(|| {
+                closed.push(format!("{number}/{}", port.protocol()));
+                facts.extend((port.port != i32::from(number)).then(|| {
                     format!(
                         "policies see the targetPort {number}, not the Service's port {}",
-                        port["port"]
+                        port.port
                     )
                 }));
             }
@@ -388,8 +426,8 @@ async fn restricted(
 }
 
 /// A NetworkPolicy.
-pub(super) async fn policy(inquiry: &mut Inquiry<'_>, policy: &Document) -> Finding {
-    let wanted = selector(&policy["spec"]["podSelector"]);
+pub(super) async fn policy(inquiry: &mut Inquiry<'_>, policy: &NetworkPolicy) -> Finding {
+    let wanted = pod_selector(policy);
     let path = Resource::POD
         .collection(policy.namespace())
         .labels(&wanted.to_string());
@@ -400,12 +438,12 @@ pub(super) async fn policy(inquiry: &mut Inquiry<'_>, policy: &Document) -> Find
     if pods.is_empty() {
         return Finding::new(summary, without_pods(inquiry, policy, &wanted).await);
     }
-    let is_isolated = |pod: &Document| {
-        pod["status"]["podIP"].is_string() && pod["spec"]["hostNetwork"] != true && !has_ended(pod)
+    let is_isolated = |pod: &Pod| {
+        pod.status.or_zero().pod_ip.is_some() && !pod.host_network() && !pod.has_ended()
     };
     let sample = pods
         .iter()
-        .filter_map(|it| inquiry.decode(&Resource::POD, it))
+        .filter_map(|it| inquiry.decode::<Pod>(it))
         .find(is_isolated);
     let Some(pod) = sample.filter(|_| Direction::Egress.applies(policy)) else {
         return Finding::new(summary, None);
@@ -415,7 +453,7 @@ pub(super) async fn policy(inquiry: &mut Inquiry<'_>, policy: &Document) -> Find
         return Finding::new(summary, None);
     }
     // A pod that may connect to nothing needs no names.
-    let policies = isolating(inquiry, &pod.meta, Direction::Egress, Need::Detail).await;
+    let policies = isolating(inquiry, &pod, Direction::Egress, Need::Detail).await;
     let is_sealed = policies
         .iter()
         .all(|it| Direction::Egress.rules(it).is_empty());
@@ -436,7 +474,7 @@ pub(super) async fn policy(inquiry: &mut Inquiry<'_>, policy: &Document) -> Find
 /// A policy may be meant for the pods that a workload will create.
 async fn without_pods(
     inquiry: &mut Inquiry<'_>,
-    policy: &Document,
+    policy: &NetworkPolicy,
     wanted: &LabelSelector,
 ) -> Option<Cause> {
     let namespace = policy.namespace();

@@ -1,11 +1,12 @@
 //! Jobs and CronJobs.
 
+use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use k8s_openapi::api::batch::v1::{CronJob, Job, JobCondition};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cron::{Schedule, time_zone};
-use pintle_kube_types::lookup::text;
-use pintle_rest::Resource;
 
-use super::document::{Document, describe, number, time};
+use super::document::{Subject, describe};
 use super::inquiry::{Inquiry, Need};
 use super::pod::{Leftovers, demote};
 use super::references::CURRENT_EVENT;
@@ -18,18 +19,20 @@ const MAX_ACTIVE: usize = 3;
 /// Overlapping Jobs of a CronJob that are too many even if each takes its usual time.
 const MAX_OVERLAP: usize = 10;
 
-fn failure(job: &Document) -> Option<&serde_json::Value> {
-    let conditions = ["Failed", "FailureTarget"].map(|type_| job.condition(type_));
-    conditions.into_iter().find(|it| it["status"] == "True")
+fn failure(job: &Job) -> Option<&JobCondition> {
+    job.true_condition("Failed")
+        .or_else(|| job.true_condition("FailureTarget"))
 }
 
-fn has_succeeded(job: &Document) -> bool {
-    ["Complete", "SuccessCriteriaMet"]
-        .iter()
-        .any(|type_| job.condition(type_)["status"] == "True")
+fn has_succeeded(job: &Job) -> bool {
+    job.has_condition("Complete") || job.has_condition("SuccessCriteriaMet")
 }
 
-fn suspended(object: &Document) -> Cause {
+fn last_scheduled(cron_job: &CronJob) -> Option<Timestamp> {
+    Some(cron_job.status.or_zero().last_schedule_time.as_ref()?.0)
+}
+
+fn suspended(object: &dyn Subject) -> Cause {
     let patch = ["--type=merge", "-p", r#"{"spec":{"suspend":false}}"#];
     Cause::note(
         Code::Suspended,
@@ -38,10 +41,12 @@ fn suspended(object: &Document) -> Cause {
     .step("To resume it", object.kubectl("patch", &patch))
 }
 
-pub(super) async fn job(inquiry: &mut Inquiry<'_>, job: &Document) -> Finding {
-    let spec = &job["spec"];
+pub(super) async fn job(inquiry: &mut Inquiry<'_>, job: &Job) -> Finding {
+    let spec = job.spec.or_zero();
+    let status = job.status.or_zero();
     let [active, ready, succeeded, failed] =
-        ["active", "ready", "succeeded", "failed"].map(|it| number(&job["status"][it]));
+        [status.active, status.ready, status.succeeded, status.failed]
+            .map(Option::unwrap_or_default);
     let counts = format!(
         "{} active, {succeeded} succeeded, {failed} failed",
         count(active, "pod")
@@ -53,22 +58,23 @@ pub(super) async fn job(inquiry: &mut Inquiry<'_>, job: &Document) -> Finding {
         let pods = selected_pods(inquiry, job).await;
         let mut causes = below(inquiry, job, &pods, false, Leftovers::Matter).await;
         causes.retain(|cause| cause.code != Code::Terminating);
-        let reason = text(&condition["reason"]);
+        let reason = condition.reason();
         let limit = match reason {
-            "BackoffLimitExceeded" => format!("backoffLimit is {}", spec["backoffLimit"]),
-            "DeadlineExceeded" => {
-                format!("activeDeadlineSeconds is {}", spec["activeDeadlineSeconds"])
+            "BackoffLimitExceeded" => {
+                (spec.backoff_limit).map(|limit| format!("backoffLimit is {limit}"))
             }
-            _ => String::new(),
+            "DeadlineExceeded" => (spec.active_deadline_seconds)
+                .map(|limit| format!("activeDeadlineSeconds is {limit}")),
+            _ => None,
         };
         let mut cause = Cause::problem(Code::JobFailed, format!("the Job has failed ({reason})"))
             .fact(format!(
                 "{}: {}",
-                inquiry.ago(&condition["lastTransitionTime"]),
+                inquiry.ago(condition.since()),
                 describe(condition)
             ))
-            .fact(limit);
-        if causes.is_empty() && spec["template"]["spec"]["restartPolicy"] == "OnFailure" {
+            .facts(limit);
+        if causes.is_empty() && job.pod_spec().restart_policy.or_zero() == "OnFailure" {
             cause = cause.fact(
                 "its pods and their logs are gone; restartPolicy Never keeps those that fail",
             );
@@ -77,11 +83,11 @@ pub(super) async fn job(inquiry: &mut Inquiry<'_>, job: &Document) -> Finding {
             .push(cause.advise("A failed Job is not retried; fix the cause, and create a new one"));
         return Finding::new(format!("Failed; {counts}"), causes);
     }
-    if spec["suspend"] == true {
+    if spec.suspend == Some(true) {
         return Finding::new(format!("Suspended; {counts}"), [suspended(job)]);
     }
-    let parallelism = spec["parallelism"].as_i64().unwrap_or(1);
-    let wanted = match spec["completions"].as_i64() {
+    let parallelism = spec.parallelism.unwrap_or(1);
+    let wanted = match spec.completions {
         Some(completions) => parallelism.min(completions - succeeded),
         // A work queue starts no pod after the first has succeeded.
         None if succeeded > 0 => 0,
@@ -92,7 +98,7 @@ pub(super) async fn job(inquiry: &mut Inquiry<'_>, job: &Document) -> Finding {
     // While a later attempt runs, the failures before it are history.
     let mut causes = below(inquiry, job, &pods, is_short, Leftovers::of(ready > 0)).await;
     // A single failed pod says little while the Job has retries left.
-    let retries = spec["backoffLimit"].as_i64().unwrap_or(0);
+    let retries = spec.backoff_limit.unwrap_or(0);
     if failed <= 1 && retries > 0 {
         let is_retried = |cause: &&mut Cause| {
             cause.severity == Severity::Problem
@@ -110,8 +116,8 @@ pub(super) async fn job(inquiry: &mut Inquiry<'_>, job: &Document) -> Finding {
     Finding::new(counts, causes)
 }
 
-pub(super) async fn cron_job(inquiry: &mut Inquiry<'_>, cron_job: &Document) -> Finding {
-    let is_suspended = cron_job["spec"]["suspend"] == true;
+pub(super) async fn cron_job(inquiry: &mut Inquiry<'_>, cron_job: &CronJob) -> Finding {
+    let is_suspended = cron_job.spec.suspend == Some(true);
     let mut causes = Vec::new();
     if is_suspended {
         causes.push(suspended(cron_job));
@@ -135,15 +141,15 @@ pub(super) async fn cron_job(inquiry: &mut Inquiry<'_>, cron_job: &Document) -> 
             causes.push(cause.fact(event.describe()));
         }
     }
-    let jobs = inquiry.owned(&Resource::JOB, cron_job).await;
-    let (finished, active): (Vec<&Document>, Vec<&Document>) = jobs
+    let jobs = inquiry.owned::<Job>(cron_job).await;
+    let (finished, active): (Vec<&Job>, Vec<&Job>) = jobs
         .iter()
         .partition(|job| has_succeeded(job) || failure(job).is_some());
-    for job in active.iter().take(MAX_ACTIVE) {
+    for job in active.iter().copied().take(MAX_ACTIVE) {
         causes.extend(inquiry.follow(job).await);
     }
     // Only the newest finished Job says whether the CronJob works.
-    if let Some(job) = finished.first() {
+    if let Some(job) = finished.first().copied() {
         let mut found = inquiry.follow(job).await;
         if is_suspended {
             demote(&mut found);
@@ -152,8 +158,7 @@ pub(super) async fn cron_job(inquiry: &mut Inquiry<'_>, cron_job: &Document) -> 
     }
     if !is_suspended {
         if !has_problem(&causes) {
-            let pod = &cron_job["spec"]["jobTemplate"]["spec"]["template"]["spec"];
-            causes.extend(referent::of_template(inquiry, cron_job, pod).await);
+            causes.extend(referent::of_template(inquiry, cron_job, cron_job.pod_spec()).await);
         }
         causes.extend(skipped_runs(inquiry, cron_job, active.last().copied()));
         causes.extend(pile_up(
@@ -163,8 +168,8 @@ pub(super) async fn cron_job(inquiry: &mut Inquiry<'_>, cron_job: &Document) -> 
             finished.first().copied(),
         ));
     }
-    let last = match &cron_job["status"]["lastScheduleTime"] {
-        serde_json::Value::Null => "not scheduled yet".to_owned(),
+    let last = match last_scheduled(cron_job) {
+        None => "not scheduled yet".to_owned(),
         time => format!("last scheduled {}", inquiry.ago(time)),
     };
     Finding::new(
@@ -176,14 +181,15 @@ pub(super) async fn cron_job(inquiry: &mut Inquiry<'_>, cron_job: &Document) -> 
 /// Runs that overlap, for longer than the last finished one took. The Jobs are the newest first.
 fn pile_up(
     inquiry: &Inquiry<'_>,
-    cron_job: &Document,
-    active: &[&Document],
-    finished: Option<&Document>,
+    cron_job: &CronJob,
+    active: &[&Job],
+    finished: Option<&Job>,
 ) -> Option<Cause> {
     let oldest = active.last().filter(|_| active.len() >= MAX_ACTIVE)?;
     let age = inquiry.age(oldest.created());
-    let took = |job: &Document| {
-        Some(time(&job["status"]["completionTime"])?.as_second() - job.created()?.as_second())
+    let took = |job: &Job| {
+        let completed = job.status.or_zero().completion_time.as_ref()?.0;
+        Some(completed.as_second() - job.created()?.as_second())
     };
     if finished
         .and_then(took)
@@ -208,22 +214,18 @@ fn pile_up(
 }
 
 /// A schedule that never fires, or whose runs a Job that does not finish keeps from starting.
-fn skipped_runs(
-    inquiry: &Inquiry<'_>,
-    cron_job: &Document,
-    active: Option<&Document>,
-) -> Option<Cause> {
-    let spec = &cron_job["spec"];
-    let schedule = Schedule::parse(text(&spec["schedule"])).ok()?;
-    let zone = time_zone(text(&spec["timeZone"])).unwrap_or(TimeZone::UTC);
-    let last = time(&cron_job["status"]["lastScheduleTime"]).or_else(|| cron_job.created())?;
+fn skipped_runs(inquiry: &Inquiry<'_>, cron_job: &CronJob, active: Option<&Job>) -> Option<Cause> {
+    let spec = &cron_job.spec;
+    let schedule = Schedule::parse(&spec.schedule).ok()?;
+    let zone = time_zone(spec.time_zone.or_zero()).unwrap_or(TimeZone::UTC);
+    let last = last_scheduled(cron_job).or_else(|| cron_job.created())?;
     let Some(first) = schedule.next(&zone, last.as_second()) else {
         // A date such as 31 February is a common way to keep a template for manual runs.
-        let summary = format!("the schedule {} never fires", spec["schedule"]);
+        let summary = format!("the schedule {:?} never fires", spec.schedule);
         return Some(Cause::note(Code::RunsSkipped, summary));
     };
     // One run that is due only starts late. It is lost when the next one is due too.
-    let job = active.filter(|_| spec["concurrencyPolicy"] == "Forbid")?;
+    let job = active.filter(|_| spec.concurrency_policy.or_zero() == "Forbid")?;
     if schedule.next(&zone, first)? > inquiry.now().as_second() {
         return None;
     }
@@ -234,9 +236,9 @@ fn skipped_runs(
     let cause = Cause::problem(Code::RunsSkipped, summary)
         .at(job.link())
         .fact(format!(
-            "it was created {}; the schedule is {}",
-            inquiry.ago(&job["metadata"]["creationTimestamp"]),
-            spec["schedule"]
+            "it was created {}; the schedule is {:?}",
+            inquiry.ago(job.created()),
+            spec.schedule
         ))
         .step("If it hangs, delete it", job.kubectl("delete", &[]))
         .requires("the Job hangs")

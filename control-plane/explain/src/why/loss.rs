@@ -1,18 +1,17 @@
 //! What was seen and done when a node was lost.
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Node;
-use pintle_fencing::record::{MIN_WITNESSES, Record, Report};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use pintle_fencing::record::{Fence, MIN_WITNESSES, Record, Report};
 use pintle_fencing::reset_bound;
-use pintle_kube_codec::Codec as _;
-use pintle_kube_types::access::Meta as _;
-use pintle_kube_types::lookup::{items, text};
+use pintle_kube_types::access::ConditionFields;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::reachability;
 use pintle_rest::Resource;
-use pintle_util::formats::Newer;
+
 use pintle_util::sort::Order as _;
 
-use super::document::{Document, describe, has_ended, time};
+use super::document::describe;
 use super::inquiry::{Inquiry, Need};
 use super::words::{duration, some};
 use super::{Cause, Code};
@@ -29,25 +28,24 @@ const EVENTS: [&str; 6] = [
 /// Seconds for which a node's return is mentioned.
 const RECENT: i64 = 3600;
 
-fn fencing(node: &Document) -> Result<(Option<Record>, Option<Report>), Newer> {
-    let node = Node::from_json_value(&node.json).unwrap_or_default();
-    Ok((Record::of(&node)?, Report::of(&node)))
+/// The node's last fencing. A record of a newer version has none that can be read.
+fn fence(node: &Node) -> Option<Fence> {
+    Record::of(node).ok()??.fence
 }
 
 /// The oldest entry first. The objects have the times; Events add what those no longer hold.
-async fn timeline(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<String> {
+async fn timeline(inquiry: &mut Inquiry<'_>, node: &Node) -> Vec<String> {
     let mut entries: Vec<(Option<Timestamp>, String)> = Vec::new();
     let mut covered = Vec::new();
-    let condition = node.condition(reachability::CONDITION);
-    if condition["status"] == "True" {
+    if let Some(condition) = node.true_condition(reachability::CONDITION) {
         let what = format!(
             "its endpoints were marked not ready: {}",
-            text(&condition["message"])
+            condition.message()
         );
-        entries.push((time(&condition["lastTransitionTime"]), what));
+        entries.push((condition.since(), what));
         covered.push("NodeUnreachable");
     }
-    if let Some(fence) = fencing(node).unwrap_or_default().0.and_then(|it| it.fence) {
+    if let Some(fence) = fence(node) {
         let steps = [
             (
                 Some(fence.last_contact),
@@ -65,12 +63,13 @@ async fn timeline(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<String> {
         entries.extend(steps.map(|(at, what)| (at.map(|it| it.0), what.to_owned())));
         covered.push("NodeFenced");
     }
-    let ready = node.condition("Ready");
-    entries.push((time(&ready["lastTransitionTime"]), describe(ready)));
-    for taint in items(&node["spec"]["taints"]) {
-        if taint["effect"] == "NoExecute" {
-            let what = format!("tainted {}, which evicts its pods", text(&taint["key"]));
-            entries.push((time(&taint["timeAdded"]), what));
+    if let Some(ready) = node.condition("Ready") {
+        entries.push((ready.since(), describe(ready)));
+    }
+    for taint in node.spec.or_zero().taints.or_zero() {
+        if taint.effect == "NoExecute" {
+            let what = format!("tainted {}, which evicts its pods", taint.key);
+            entries.push((taint.time_added.as_ref().map(|time| time.0), what));
         }
     }
     for event in inquiry.events(node, Need::Detail).await {
@@ -94,10 +93,11 @@ async fn timeline(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<String> {
 }
 
 /// Why a lost node is not fenced.
-fn unfenced(node: &Document) -> Option<String> {
-    let (record, report) = match fencing(node) {
-        Ok((Some(record), report)) => (record, report),
-        Ok((None, _)) => {
+fn unfenced(node: &Node) -> Option<String> {
+    let report = Report::of(node);
+    let record = match Record::of(node) {
+        Ok(Some(record)) => record,
+        Ok(None) => {
             return Some("fencing is off, or paused until an upgrade is finalized".to_owned());
         }
         Err(newer) => return Some(newer.to_string()),
@@ -132,11 +132,7 @@ fn unfenced(node: &Document) -> Option<String> {
 }
 
 /// Adds the history to the cause of a lost node.
-pub(super) async fn with_history(
-    inquiry: &mut Inquiry<'_>,
-    node: &Document,
-    cause: Cause,
-) -> Cause {
+pub(super) async fn with_history(inquiry: &mut Inquiry<'_>, node: &Node, cause: Cause) -> Cause {
     let cause = cause
         .facts(timeline(inquiry, node).await)
         .facts(unfenced(node));
@@ -149,15 +145,12 @@ pub(super) async fn with_history(
     let pods = inquiry.list(&Resource::POD, &path, Need::Detail).await;
     let mut waiting = Vec::new();
     for pod in pods.as_deref().unwrap_or_default() {
-        if pod
-            .meta
-            .controller()
-            .is_some_and(|it| it.kind == "StatefulSet")
+        if pod.controller().is_some_and(|it| it.kind == "StatefulSet")
             && inquiry
-                .decode(&Resource::POD, pod)
-                .is_some_and(|it| !has_ended(&it))
+                .decode::<Pod>(pod)
+                .is_some_and(|pod| !pod.has_ended())
         {
-            waiting.push(format!("{}/{}", pod.meta.namespace, pod.meta.name));
+            waiting.push(format!("{}/{}", pod.namespace(), pod.name()));
         }
     }
     let pods = format!("StatefulSet pods that have not left it: {}", some(&waiting));
@@ -165,14 +158,12 @@ pub(super) async fn with_history(
 }
 
 /// The note for a node that has recently come back.
-pub(super) async fn returned(inquiry: &mut Inquiry<'_>, node: &Document) -> Option<Cause> {
+pub(super) async fn returned(inquiry: &mut Inquiry<'_>, node: &Node) -> Option<Cause> {
     let condition = node.condition(reachability::CONDITION);
-    let reachable =
-        time(&condition["lastTransitionTime"]).filter(|_| condition["status"] == "False");
-    let restarted = fencing(node)
-        .unwrap_or_default()
-        .0
-        .and_then(|it| Some(it.fence?.returned?.0));
+    let reachable = condition
+        .filter(|condition| condition.is_false())
+        .and_then(ConditionFields::since);
+    let restarted = fence(node).and_then(|fence| Some(fence.returned?.0));
     let at = reachable
         .max(restarted)
         .filter(|it| inquiry.age(Some(*it)) < RECENT);

@@ -2,13 +2,17 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use pintle_kube_types::lookup::{items, text};
+use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{cluster_dns, egress};
-use pintle_rest::Resource;
+use pintle_rest::{Kind, Object};
 use serde_json::{Value, json};
 
-use super::document::Document;
-use super::inquiry::Inquiry;
+use super::document::Subject as _;
+use super::inquiry::{Inquiry, Need};
+use super::service_fields::ServiceFields as _;
 use super::words::{Command, some};
 
 /// The rules that a pod's policies lack.
@@ -20,41 +24,31 @@ pub(super) struct MissingRules {
 }
 
 /// An object that only refines the advice, so a user who may not read it misses no check.
-async fn read(
-    inquiry: &mut Inquiry<'_>,
-    resource: &Resource,
-    namespace: &str,
-    name: &str,
-) -> Value {
-    let body = inquiry.body(&resource.object(namespace, name)).await.ok();
-    body.and_then(|it| serde_json::from_slice(&it).ok())
-        .unwrap_or_default()
+async fn read<T: Kind>(inquiry: &mut Inquiry<'_>, namespace: &str, name: &str) -> Option<T> {
+    let path = T::RESOURCE.object(namespace, name);
+    let body = inquiry.body(&path).await.ok()?;
+    let typed = Object::new(body).and_then(|object| object.decode());
+    inquiry.decoded(T::KIND, name, typed, Need::Detail)
 }
 
-async fn is_cluster_dns(inquiry: &mut Inquiry<'_>, pod: &Document, address: IpAddr) -> bool {
-    let service = read(
-        inquiry,
-        &Resource::SERVICE,
-        cluster_dns::NAMESPACE,
-        cluster_dns::SERVICE,
-    )
-    .await;
-    match text(&service["spec"]["clusterIP"]).parse::<IpAddr>() {
-        Ok(dns) => dns == address,
-        Err(_) => !matches!(text(&pod["spec"]["dnsPolicy"]), "Default" | "None"),
+async fn is_cluster_dns(inquiry: &mut Inquiry<'_>, pod: &Pod, address: IpAddr) -> bool {
+    let service = read::<Service>(inquiry, cluster_dns::NAMESPACE, cluster_dns::SERVICE).await;
+    match service.and_then(|service| service.cluster_ip().parse::<IpAddr>().ok()) {
+        Some(dns) => dns == address,
+        None => !matches!(pod.spec.or_zero().dns_policy.or_zero(), "Default" | "None"),
     }
 }
 
 async fn api_endpoints(inquiry: &mut Inquiry<'_>) -> Vec<SocketAddr> {
-    let slice = read(inquiry, &Resource::ENDPOINT_SLICE, "default", "kubernetes").await;
-    let port = slice["ports"][0]["port"]
-        .as_u64()
-        .and_then(|it| u16::try_from(it).ok());
-    let addresses = items(&slice["endpoints"])
-        .iter()
-        .flat_map(|it| items(&it["addresses"]));
+    let Some(slice) = read::<EndpointSlice>(inquiry, "default", "kubernetes").await else {
+        return Vec::new();
+    };
+    let port = slice.ports.or_zero().first();
+    let port = port.and_then(|port| u16::try_from(port.port?).ok());
+    let endpoints = slice.endpoints.or_zero().iter();
+    let addresses = endpoints.flat_map(|endpoint| &endpoint.addresses);
     addresses
-        .filter_map(|it| Some(SocketAddr::new(text(it).parse().ok()?, port?)))
+        .filter_map(|address| Some(SocketAddr::new(address.parse().ok()?, port?)))
         .collect()
 }
 
@@ -65,12 +59,7 @@ impl MissingRules {
     };
 
     /// Adds the rule for a destination that the pod was denied, if that is cluster DNS or the API.
-    pub(super) async fn add(
-        &mut self,
-        inquiry: &mut Inquiry<'_>,
-        pod: &Document,
-        denied: SocketAddr,
-    ) {
+    pub(super) async fn add(&mut self, inquiry: &mut Inquiry<'_>, pod: &Pod, denied: SocketAddr) {
         if denied.port() == cluster_dns::PORT {
             self.dns |= is_cluster_dns(inquiry, pod, denied.ip()).await;
             return;
@@ -106,13 +95,13 @@ impl MissingRules {
     }
 
     /// Appends the rules to those of the policy. One command has all of them, since only the first can create the list.
-    pub(super) fn command(&self, policy: &Document) -> Option<Command> {
+    pub(super) fn command(&self, policy: &NetworkPolicy) -> Option<Command> {
         let api = (!self.api.is_empty()).then(|| egress::tcp_rule(&self.api));
         let rules = self.dns.then(cluster_dns::rule).into_iter().chain(api);
         let add = |path: &str, value: Value| json!({"op": "add", "path": path, "value": value});
-        let patch: Value = if items(&policy["spec"]["egress"]).is_empty() {
+        let patch: Value = if policy.spec.or_zero().egress.or_zero().is_empty() {
             // `add` replaces a list that exists by now, so the command fails once the policy has changed.
-            let generation = &policy["metadata"]["generation"];
+            let generation = policy.metadata.generation;
             let unchanged =
                 json!({"op": "test", "path": "/metadata/generation", "value": generation});
             json!([unchanged, add("/spec/egress", rules.collect())])

@@ -1,10 +1,10 @@
 //! A pod that waits for a secondary network. No default role reads definitions, so the node's message decides.
 
-use pintle_kube_types::lookup::text;
+use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::networks::SHARED_WITH;
 use pintle_reason as reason;
 
-use super::document::Document;
 use super::pod::fix;
 use super::words::kubectl;
 use super::{Cause, Code, Link};
@@ -12,9 +12,9 @@ use super::{Cause, Code, Link};
 const KIND: &str = "NetworkAttachmentDefinition";
 
 /// The cause, if the message of a failed sandbox names a definition.
-pub(super) fn in_sandbox(pod: &Document, message: &str) -> Option<Cause> {
+pub(super) fn in_sandbox(pod: &Pod, message: &str) -> Option<Cause> {
     let [reference] = reason::NETWORK_FAILED.find(message)?;
-    let (namespace, node) = (pod.namespace(), text(&pod["spec"]["nodeName"]));
+    let (namespace, node) = (pod.namespace(), pod.node_name());
     let (home, name) = reference.split_once('/').unwrap_or((namespace, reference));
     let problem =
         |code, summary: String| Cause::problem(code, summary).at(Link::new(KIND, home, name));

@@ -1,13 +1,14 @@
 //! Nodes that are lost, not ready or under pressure.
 
-use pintle_kube_types::lookup::text;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::node_session::BEHIND_CONDITION;
-use pintle_kube_types::{cluster_config, wireguard};
+use pintle_kube_types::wireguard;
 use pintle_reason as reason;
 use pintle_rest::{ApiPath, Object, Resource};
 
-use super::announcement::CONFIG;
-use super::document::{Document, describe, has_ended};
+use super::document::{Subject, describe};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::{Cause, Code, Finding, Link, Severity, loss};
 
@@ -26,17 +27,13 @@ const PRESSURE: [(&str, &str, &str); 4] = [
     ("NetworkUnavailable", "has no pod network", "Run `pintle status` on the machine"),
 ];
 
-pub(super) fn is_ready(node: &Document) -> bool {
-    node.condition("Ready")["status"] == "True"
-}
-
 /// The cause, if the node reports that its state takes long to reach it.
-fn behind(node: &Document) -> Option<Cause> {
-    let condition = node.condition(BEHIND_CONDITION);
-    if condition["status"] != "True" || !is_ready(node) {
+fn behind(node: &Node) -> Option<Cause> {
+    let condition = node.true_condition(BEHIND_CONDITION)?;
+    if !node.is_ready() {
         return None;
     }
-    let [time, missing, rate] = reason::BEHIND.find(text(&condition["message"]))?;
+    let [time, missing, rate] = reason::BEHIND.find(condition.message())?;
     let summary = format!(
         "node {} has been behind on its state for {time}",
         node.name()
@@ -49,25 +46,26 @@ fn behind(node: &Document) -> Option<Cause> {
 }
 
 /// The cause for a pod whose node is behind. A user who may not read the node loses only this hint.
-pub(super) async fn behind_for(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<Cause> {
-    let name = text(&pod["spec"]["nodeName"]);
-    if name.is_empty() || has_ended(pod) {
+pub(super) async fn behind_for(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Option<Cause> {
+    let name = pod.node_name();
+    if name.is_empty() || pod.has_ended() {
         return None;
     }
     let node = if inquiry.is_survey() {
-        let listed = inquiry.get(&Resource::NODE, "", name, Need::Detail).await;
+        let listed = inquiry.get::<Node>("", name, Need::Detail).await;
         behind(&listed.found()?)
     } else {
         let body = inquiry.body(&Resource::NODE.object("", name)).await;
-        behind(&Document::new(&Resource::NODE, &body.and_then(Object::new).ok()?).ok()?)
+        let node = Object::new(body.ok()?).and_then(|object| object.decode());
+        behind(&inquiry.decoded("Node", name, node, Need::Detail)?)
     };
     Some(node?.at(Link::new("Node", "", name)))
 }
 
-pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Finding {
+pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Node) -> Finding {
     let name = node.name();
     let mut causes = Vec::new();
-    let summary = if !is_ready(node) {
+    let summary = if !node.is_ready() {
         causes.push(not_ready(inquiry, node).await);
         "NotReady"
     } else if let Some(cause) = disconnected(inquiry, name).await {
@@ -98,17 +96,14 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Findi
     Finding::new(summary, causes)
 }
 
-fn pressures(node: &Document) -> impl Iterator<Item = Cause> {
+fn pressures(node: &Node) -> impl Iterator<Item = Cause> {
     (PRESSURE.into_iter()).filter_map(|(type_, ..)| pressure(node, type_))
 }
 
 /// The cause, if the node has this condition of [`PRESSURE`].
-pub(super) fn pressure(node: &Document, type_: &str) -> Option<Cause> {
+pub(super) fn pressure(node: &Node, type_: &str) -> Option<Cause> {
     let (_, what, remedy) = PRESSURE.into_iter().find(|(known, ..)| *known == type_)?;
-    let condition = node.condition(type_);
-    if condition["status"] != "True" {
-        return None;
-    }
+    let condition = node.true_condition(type_)?;
     let cause = Cause::problem(Code::NodePressure, format!("node {} {what}", node.name()))
         .fact(describe(condition))
         .advise(remedy);
@@ -119,8 +114,8 @@ pub(super) fn pressure(node: &Document, type_: &str) -> Option<Cause> {
     })
 }
 
-fn cordoned(node: &Document, severity: Severity) -> Option<Cause> {
-    (node["spec"]["unschedulable"] == true).then(|| {
+fn cordoned(node: &Node, severity: Severity) -> Option<Cause> {
+    (node.spec.or_zero().unschedulable == Some(true)).then(|| {
         let summary = format!("node {} is cordoned, and gets no new pods", node.name());
         let command = super::words::kubectl(&["uncordon", node.name()], "", &[]);
         Cause::new(Code::NodeCordoned, severity, summary)
@@ -129,8 +124,8 @@ fn cordoned(node: &Document, severity: Severity) -> Option<Cause> {
 }
 
 /// The problem that keeps new pods off a node. Its chain is the node.
-pub(super) async fn refuses_pods(inquiry: &mut Inquiry<'_>, node: &Document) -> Option<Cause> {
-    let cause = if is_ready(node) {
+pub(super) async fn refuses_pods(inquiry: &mut Inquiry<'_>, node: &Node) -> Option<Cause> {
+    let cause = if node.is_ready() {
         (pressures(node).next()).or_else(|| cordoned(node, Severity::Problem))?
     } else {
         not_ready(inquiry, node).await
@@ -144,12 +139,12 @@ pub(super) fn is_down_for_good(name: &str) -> String {
 }
 
 /// Another machine has claimed the node's name. That stops nothing while the node is ready.
-async fn duplicate(inquiry: &mut Inquiry<'_>, node: &Document) -> Option<Cause> {
+async fn duplicate(inquiry: &mut Inquiry<'_>, node: &Node) -> Option<Cause> {
     let events = inquiry.events(node, Need::Detail).await;
     let event = events
         .iter()
         .find(|it| it.reason == "DuplicateNode" && it.age < super::references::CURRENT_EVENT)?;
-    let severity = if is_ready(node) {
+    let severity = if node.is_ready() {
         Severity::Note
     } else {
         Severity::Problem
@@ -162,7 +157,7 @@ async fn duplicate(inquiry: &mut Inquiry<'_>, node: &Document) -> Option<Cause> 
 }
 
 /// The cause for a node whose connection table refuses entries, or for the Service that fills it.
-pub(super) async fn full_table(inquiry: &mut Inquiry<'_>, object: &Document) -> Option<Cause> {
+pub(super) async fn full_table(inquiry: &mut Inquiry<'_>, object: &dyn Subject) -> Option<Cause> {
     let events = inquiry.events(object, Need::Detail).await;
     let mut recent = events.iter().filter(|it| it.age < TABLE_EVENT_AGE);
     let event = recent.find(|it| it.reason == "ConnectionTableFull")?;
@@ -175,15 +170,12 @@ pub(super) async fn full_table(inquiry: &mut Inquiry<'_>, object: &Document) -> 
 }
 
 /// A node that fails to create its WireGuard device stays Ready, and publishes no key.
-async fn without_key(inquiry: &mut Inquiry<'_>, node: &Document) -> Option<Cause> {
-    if node["metadata"]["annotations"][wireguard::KEY].is_string() {
+async fn without_key(inquiry: &mut Inquiry<'_>, node: &Node) -> Option<Cause> {
+    if node.annotation(wireguard::KEY).is_some() {
         return None;
     }
-    let config = inquiry
-        .get(&CONFIG, "", cluster_config::NAME, Need::Detail)
-        .await
-        .found()?;
-    if config["spec"][cluster_config::WIREGUARD] != true {
+    let config = super::balancer::settings(inquiry).await?;
+    if config.wireguard != Some(true) {
         return None;
     }
     let events = inquiry.events(node, Need::Detail).await;
@@ -228,9 +220,9 @@ async fn disconnected(inquiry: &mut Inquiry<'_>, name: &str) -> Option<Cause> {
 }
 
 /// The cause for a pod whose node is not ready or does not exist.
-pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document, name: &str) -> Cause {
+pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Pod, name: &str) -> Cause {
     let link = Link::new("Node", "", name);
-    let cause = match inquiry.get(&Resource::NODE, "", name, Need::Detail).await {
+    let cause = match inquiry.get::<Node>("", name, Need::Detail).await {
         Lookup::Found(node) => not_ready(inquiry, &node).await,
         Lookup::Missing => Cause::problem(Code::NodeLost, format!("node {name} does not exist"))
             .fact("the control plane deletes the pods of such a node")
@@ -240,25 +232,25 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document, name: &str
         }
     };
     let waits = pod
-        .is_deleted()
+        .is_deleting()
         .then(|| "the pod's deletion waits for the node to stop it".to_owned());
     cause.at(link).facts(waits)
 }
 
-async fn not_ready(inquiry: &mut Inquiry<'_>, node: &Document) -> Cause {
-    let (name, ready) = (node.name(), node.condition("Ready"));
-    if ready.is_null() {
+async fn not_ready(inquiry: &mut Inquiry<'_>, node: &Node) -> Cause {
+    let name = node.name();
+    let Some(ready) = node.condition("Ready") else {
         return Cause::progressing(
             Code::NodeNotReady,
             format!("node {name} has not reported yet"),
         );
-    }
+    };
     let state = format!(
         "changed {}: {}",
-        inquiry.ago(&ready["lastTransitionTime"]),
+        inquiry.ago(ready.since()),
         describe(ready)
     );
-    if ready["status"] == "False" {
+    if ready.is_false() {
         return Cause::problem(
             Code::NodeNotReady,
             format!("node {name} reports that it is not ready"),
@@ -267,17 +259,11 @@ async fn not_ready(inquiry: &mut Inquiry<'_>, node: &Document) -> Cause {
         .advise("Run `pintle status` on the machine");
     }
     let lease = inquiry
-        .get(&Resource::LEASE, "kube-node-lease", name, Need::Detail)
+        .get::<Lease>("kube-node-lease", name, Need::Detail)
         .await
         .found();
-    let heartbeat = lease
-        .filter(|lease| !text(&lease["spec"]["renewTime"]).is_empty())
-        .map(|lease| {
-            format!(
-                "last heartbeat: {}",
-                inquiry.ago(&lease["spec"]["renewTime"])
-            )
-        });
+    let renewed = lease.and_then(|lease| lease.spec?.renew_time);
+    let heartbeat = renewed.map(|time| format!("last heartbeat: {}", inquiry.ago(Some(time.0))));
     Cause::problem(Code::NodeLost, format!("node {name} has stopped reporting"))
         .fact(state)
         .facts(heartbeat)

@@ -1,14 +1,13 @@
 //! Features that are off by default, and the commands that turn them on.
 
+use k8s_openapi::api::core::v1::{Container, Node};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::{self as config, patch_command};
-use pintle_kube_types::lookup::{items, text};
-use pintle_rest::Resource;
 use serde_json::{Value, json};
 
 use super::Cause;
 use super::announcement::CONFIG;
-use super::balancer::{OPENS_NODE_PORTS, edit_settings};
-use super::document::Document;
+use super::balancer::{OPENS_NODE_PORTS, edit_settings, settings};
 use super::inquiry::{Inquiry, Need};
 use super::words::{Command, some};
 
@@ -24,19 +23,15 @@ pub(super) fn offer(cause: Cause, text: &str, spec: &Value) -> Cause {
     cause.step(text, Some(command))
 }
 
-async fn settings(inquiry: &mut Inquiry<'_>) -> Option<Document> {
-    let found = inquiry.get(&CONFIG, "", config::NAME, Need::Detail).await;
-    found.found()
-}
-
 /// Adds why the add-on of `setting` is missing although that is on.
-async fn failure(
-    inquiry: &mut Inquiry<'_>,
-    settings: &Document,
-    setting: &str,
-    cause: Cause,
-) -> Cause {
-    let events = inquiry.events(settings, Need::Detail).await;
+async fn failure(inquiry: &mut Inquiry<'_>, setting: &str, cause: Cause) -> Cause {
+    let found = inquiry
+        .get_any(&CONFIG, "", config::NAME, Need::Detail)
+        .await;
+    let events = match found.found() {
+        Some(settings) => inquiry.events(&settings, Need::Detail).await,
+        None => Vec::new(),
+    };
     let failures = events.iter().filter(|it| it.reason == "AddonFailed");
     let current = failures.filter(|it| it.age < EVENT_AGE);
     cause
@@ -49,25 +44,23 @@ async fn failure(
 pub(super) async fn local_path(inquiry: &mut Inquiry<'_>, cause: Cause) -> Cause {
     let key = config::LOCAL_PATH_CLASS;
     match settings(inquiry).await {
-        Some(it) if it["spec"][key] == true => failure(inquiry, &it, key, cause).await,
+        Some(spec) if spec.local_path_class == Some(true) => failure(inquiry, key, cause).await,
         _ => offer(cause, "Install this class", &json!({key: true}))
             .warns("the claims of this class may exceed the disk, which their data can then fill"),
     }
 }
 
 /// Whether the settings give a LoadBalancer Service an address.
-fn has_addresses(spec: &Value) -> bool {
-    spec[config::NODE_ADDRESSES] == true
-        || !items(&spec[config::RANGES]).is_empty()
-        || !items(&spec[config::POOLS]).is_empty()
+fn has_addresses(spec: &config::Spec) -> bool {
+    spec.load_balancer_node_addresses == Some(true) || !spec.pools().is_empty()
 }
 
 /// Adds how to get the bundled ingress controller.
 pub(super) async fn traefik(inquiry: &mut Inquiry<'_>, cause: Cause) -> Cause {
     let key = config::TRAEFIK;
     match settings(inquiry).await {
-        Some(it) if it["spec"][key] == true => failure(inquiry, &it, key, cause).await,
-        Some(it) if !has_addresses(&it["spec"]) => {
+        Some(spec) if spec.traefik == Some(true) => failure(inquiry, key, cause).await,
+        Some(spec) if !has_addresses(&spec) => {
             let first = format!(
                 "Install the bundled Traefik: set {key}: true, and add unused addresses of the nodes' subnet to {}",
                 config::RANGES
@@ -88,22 +81,22 @@ pub(super) async fn traefik(inquiry: &mut Inquiry<'_>, cause: Cause) -> Cause {
 pub(super) async fn image_elsewhere(
     inquiry: &mut Inquiry<'_>,
     cause: Cause,
-    container: &Value,
+    container: &Container,
     node: &str,
 ) -> Cause {
-    let image = text(&container["image"]);
-    let nodes = inquiry.all(&Resource::NODE, "", Need::Detail).await;
+    let image = container.image.or_zero();
+    let nodes = inquiry.all::<Node>("", Need::Detail).await;
     let mut holders = nodes.unwrap_or_default();
     holders.retain(|holder| holder.name() != node && has_image(holder, image));
     if holders.is_empty() {
         return cause;
     }
-    let holders = some(holders.iter().map(Document::name));
+    let holders = some(holders.iter().map(Node::name));
     let mut cause = cause.fact(format!("nodes that have an image of this name: {holders}"));
     let key = config::IMAGE_SHARING;
     if settings(inquiry)
         .await
-        .is_none_or(|it| it["spec"][key] != true)
+        .is_none_or(|spec| spec.image_sharing != Some(true))
     {
         cause = offer(
             cause,
@@ -114,7 +107,7 @@ pub(super) async fn image_elsewhere(
         .warns("imported images are then open to all pods of the cluster");
     }
     cause = cause.advise("With sharing on, repeat `pintle image import FILE` on a server");
-    if container["imagePullPolicy"] == "IfNotPresent" {
+    if container.image_pull_policy.or_zero() == "IfNotPresent" {
         cause
     } else {
         cause.advise("And set imagePullPolicy: IfNotPresent")
@@ -122,10 +115,10 @@ pub(super) async fn image_elsewhere(
 }
 
 /// Whether a node reports an image of this name.
-pub(super) fn has_image(node: &Document, image: &str) -> bool {
-    let images = items(&node["status"]["images"]).iter();
-    let mut names = images.flat_map(|image| items(&image["names"]));
-    names.any(|name| is_name_of(text(name), image))
+pub(super) fn has_image(node: &Node, image: &str) -> bool {
+    let images = node.status.or_zero().images.or_zero().iter();
+    let mut names = images.flat_map(|image| image.names.or_zero());
+    names.any(|name| is_name_of(name, image))
 }
 
 /// Whether a full name in a Node's status is what a pod means by `image`.

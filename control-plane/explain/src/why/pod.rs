@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pintle_kube_types::access::Meta as _;
-use pintle_kube_types::lookup::{items, text};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use pintle_kube_types::access::ConditionFields;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
-use pintle_rest::{Object, Resource};
+use pintle_rest::Object;
 use pintle_util::sort::{CollectTree as _, Order as _, Tree as _};
 
-use super::document::{Document, describe, has_ended, time};
+use super::document::{Subject, describe};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::symptom::{Container, Symptom, failed_at, symptoms};
 use super::words::{count, duration, kubectl, some};
@@ -58,9 +59,9 @@ struct Group {
     size: usize,
 }
 
-pub(super) async fn explain(inquiry: &mut Inquiry<'_>, pod: &Document) -> Finding {
+pub(super) async fn explain(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Finding {
     let mut found = symptoms(pod, inquiry.now());
-    let node = text(&pod["spec"]["nodeName"]);
+    let node = pod.node_name();
     if depends_on_node(pod, &found) {
         let nodes = BTreeSet::from_items([node.to_owned()]);
         if !bad_nodes(inquiry, nodes).await.is_empty() {
@@ -81,16 +82,13 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, pod: &Document) -> Findin
     }
     // Several containers may wait for one volume.
     causes.dedup();
-    let has_host_port = (items(&pod["spec"]["containers"]).iter())
-        .flat_map(|container| items(&container["ports"]))
-        .any(|port| !port["hostPort"].is_null());
-    if has_host_port {
+    if pod.host_ports().next().is_some() {
         causes.extend(super::service::not_served(inquiry, pod).await);
     }
-    let phase = match text(&pod["status"]["phase"]) {
-        _ if pod.is_deleted() => "Terminating",
+    let phase = match pod.phase() {
+        _ if pod.is_deleting() => "Terminating",
         "" => "Pending",
-        "Running" if pod.condition("Ready")["status"] == "True" => "Running and ready",
+        "Running" if pod.is_ready() => "Running and ready",
         "Running" => "Running but not ready",
         phase => phase,
     };
@@ -110,26 +108,26 @@ pub(super) async fn causes(
     // Only one pod is decoded at a time.
     let mut sick = Vec::new();
     for (index, object) in pods.iter().enumerate() {
-        let Some(pod) = inquiry.decode(&Resource::POD, object) else {
+        let Some(pod) = inquiry.decode::<Pod>(object) else {
             continue;
         };
         let found = symptoms(&pod, inquiry.now());
         let is_history = match leftovers {
             Leftovers::Matter => false,
             Leftovers::MatterIfRecent => {
-                has_ended(&pod)
-                    && !pod.is_deleted()
+                pod.has_ended()
+                    && !pod.is_deleting()
                     && inquiry.age(failed_at(&pod)) > RECENT_FAILURE
             }
-            Leftovers::Replaced => has_ended(&pod) || pod.is_deleted(),
+            Leftovers::Replaced => pod.has_ended() || pod.is_deleting(),
         };
         let is_leaving = found == [Symptom::Deleted { overdue: false }];
         if found.is_empty() || (is_leaving && is_history) {
             continue;
         }
-        let node = depends_on_node(&pod, &found).then(|| text(&pod["spec"]["nodeName"]).to_owned());
+        let node = depends_on_node(&pod, &found).then(|| pod.node_name().to_owned());
         // The pod that has waited longest, or that failed last.
-        let rank = if has_ended(&pod) {
+        let rank = if pod.has_ended() {
             inquiry.age(failed_at(&pod))
         } else {
             -inquiry.age(pod.created())
@@ -159,7 +157,7 @@ pub(super) async fn causes(
         if !inquiry.spend() {
             break;
         }
-        let Some(pod) = inquiry.decode(&Resource::POD, pods[group.sample]) else {
+        let Some(pod) = inquiry.decode::<Pod>(pods[group.sample]) else {
             continue;
         };
         let mut found = examine(inquiry, &pod, &key.symptom, group.size).await;
@@ -173,14 +171,22 @@ pub(super) async fn causes(
 }
 
 /// Equal for pods that are made alike: their controller or, without one, what their containers run and need.
-fn template(pod: &Document) -> String {
-    if let Some(controller) = pod.meta.controller() {
+fn template(pod: &Pod) -> String {
+    if let Some(controller) = pod.controller() {
         return controller.uid.clone();
     }
-    let fields = ["image", "command", "args", "env", "envFrom", "resources"];
-    let values =
-        super::document::containers(pod).flat_map(|it| fields.map(|field| it[field].to_string()));
-    values.collect()
+    let containers = pod.all_containers().map(|spec| {
+        let fields = (
+            &spec.image,
+            &spec.command,
+            &spec.args,
+            &spec.env,
+            &spec.env_from,
+            &spec.resources,
+        );
+        format!("{fields:?}")
+    });
+    containers.collect()
 }
 
 /// Turns causes into notes.
@@ -191,9 +197,9 @@ pub(super) fn demote(causes: &mut [Cause]) {
 }
 
 /// Whether a lost node would explain the symptoms.
-fn depends_on_node(pod: &Document, found: &[Symptom]) -> bool {
-    !text(&pod["spec"]["nodeName"]).is_empty()
-        && !has_ended(pod)
+fn depends_on_node(pod: &Pod, found: &[Symptom]) -> bool {
+    !pod.node_name().is_empty()
+        && !pod.has_ended()
         && found
             .iter()
             .any(|it| !matches!(it, Symptom::Restarted { .. }))
@@ -203,21 +209,19 @@ fn depends_on_node(pod: &Document, found: &[Symptom]) -> bool {
 async fn bad_nodes(inquiry: &mut Inquiry<'_>, mut names: BTreeSet<String>) -> BTreeSet<String> {
     if names.len() > MAX_NODE_GETS && !inquiry.is_survey() {
         let is_named = |node: &Object| names.contains(&node.meta.name);
-        let nodes = inquiry
-            .select(&Resource::NODE, "", Need::Detail, &is_named)
-            .await;
+        let nodes = inquiry.select::<Node>("", Need::Detail, &is_named).await;
         let Some(nodes) = nodes else {
             return BTreeSet::new();
         };
-        for node in nodes.iter().filter(|it| node::is_ready(it)) {
+        for node in nodes.iter().filter(|node| node.is_ready()) {
             names.remove(node.name());
         }
         return names;
     }
     let mut bad = BTreeSet::new();
     for name in names {
-        let is_bad = match inquiry.get(&Resource::NODE, "", &name, Need::Detail).await {
-            Lookup::Found(node) => !node::is_ready(&node),
+        let is_bad = match inquiry.get::<Node>("", &name, Need::Detail).await {
+            Lookup::Found(node) => !node.is_ready(),
             Lookup::Missing => true,
             Lookup::NotChecked => false,
         };
@@ -230,7 +234,7 @@ async fn bad_nodes(inquiry: &mut Inquiry<'_>, mut names: BTreeSet<String>) -> BT
 
 async fn examine(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     symptom: &Symptom,
     pods: usize,
 ) -> Vec<Cause> {
@@ -278,9 +282,10 @@ async fn examine(
         Symptom::Blocked { container, .. }
         | Symptom::Exits { container, .. }
         | Symptom::Unready { container, .. }
-        | Symptom::Initializing { container } => Container::of(pod, container).spec,
-        _ => &serde_json::Value::Null,
+        | Symptom::Initializing { container } => container.as_str(),
+        _ => "",
     };
+    let container = Container::of(pod, container).spec;
     // A cause that counts pods already is that of other pods.
     for cause in causes.iter_mut().filter(|cause| cause.pods == 0) {
         *cause = super::hints::annotate(cause.clone(), pod, container);
@@ -289,27 +294,27 @@ async fn examine(
     under(&pod.link(), causes)
 }
 
-fn not_ready(inquiry: &mut Inquiry<'_>, pod: &Document) -> Cause {
-    let gates = items(&pod["spec"]["readinessGates"]).iter();
-    let gates = gates.map(|gate| text(&gate["conditionType"]));
-    let open: Vec<&str> = gates
-        .filter(|gate| pod.condition(gate)["status"] != "True")
-        .collect();
-    let ready = pod.condition("Ready");
+fn not_ready(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Cause {
+    let gates = pod.spec.or_zero().readiness_gates.or_zero().iter();
+    let gates = gates.map(|gate| gate.condition_type.as_str());
+    let open: Vec<&str> = gates.filter(|gate| !pod.has_condition(gate)).collect();
+    let changed = |type_| pod.condition(type_).and_then(ConditionFields::since);
     if !open.is_empty() {
         let summary = format!("the pod waits for its readiness gates: {}", some(&open));
-        let since = time(&pod.condition("ContainersReady")["lastTransitionTime"]);
-        let severity = inquiry.overdue(since, GATE_TIMEOUT);
+        let shown = open
+            .iter()
+            .chain(&["Ready"])
+            .filter_map(|type_| pod.condition(type_));
+        let severity = inquiry.overdue(changed("ContainersReady"), GATE_TIMEOUT);
         return Cause::new(Code::ReadinessGate, severity, summary)
-            .facts(open.iter().map(|gate| describe(pod.condition(gate))))
-            .fact(describe(ready))
+            .facts(shown.map(|condition| describe(condition)))
             .advise(
                 "Check the controller that sets these conditions, or remove spec.readinessGates",
             );
     }
     // Only the node controller marks such a pod, when its node stops reporting.
-    let since = duration(inquiry.age(time(&ready["lastTransitionTime"])));
-    let node = text(&pod["spec"]["nodeName"]);
+    let since = duration(inquiry.age(changed("Ready")));
+    let node = pod.node_name();
     let summary =
         "the control plane has marked the pod not ready, as it does when a node stops reporting";
     Cause::problem(Code::NodeNotReady, summary)
@@ -323,11 +328,9 @@ fn not_ready(inquiry: &mut Inquiry<'_>, pod: &Document) -> Cause {
         )
 }
 
-fn failed(inquiry: &Inquiry<'_>, pod: &Document, reason: &str) -> Cause {
-    let (message, node) = (
-        text(&pod["status"]["message"]),
-        text(&pod["spec"]["nodeName"]),
-    );
+fn failed(inquiry: &Inquiry<'_>, pod: &Pod, reason: &str) -> Cause {
+    let message = pod.status.or_zero().message.or_zero();
+    let node = pod.node_name();
     let disruption = pod.condition("DisruptionTarget");
     let cause = if reason == "Evicted" {
         eviction::of_pod(pod)
@@ -342,15 +345,16 @@ fn failed(inquiry: &Inquiry<'_>, pod: &Document, reason: &str) -> Cause {
             "Make the pod fit the node, or leave spec.nodeName to the scheduler",
         )
     } else if reason == "DeadlineExceeded" {
-        let seconds = count(&pod["spec"]["activeDeadlineSeconds"], "second");
+        let deadline = pod.spec.or_zero().active_deadline_seconds;
+        let seconds = count(deadline.unwrap_or_default(), "second");
         let summary = format!("the pod ran longer than its deadline of {seconds}");
         fix(
             Cause::problem(Code::PodFailed, summary),
             pod,
             "Raise activeDeadlineSeconds",
         )
-    } else if disruption["status"] == "True" {
-        let summary = format!("the pod was stopped ({})", text(&disruption["reason"]));
+    } else if let Some(disruption) = pod.true_condition("DisruptionTarget") {
+        let summary = format!("the pod was stopped ({})", disruption.reason());
         Cause::problem(Code::Evicted, summary)
     } else {
         Cause::problem(
@@ -360,7 +364,7 @@ fn failed(inquiry: &Inquiry<'_>, pod: &Document, reason: &str) -> Cause {
     };
     let age = duration(inquiry.age(failed_at(pod)));
     let detail = match message {
-        "" => describe(disruption),
+        "" => disruption.map_or_default(|condition| describe(condition)),
         _ => message.to_owned(),
     };
     cause
@@ -373,8 +377,8 @@ fn failed(inquiry: &Inquiry<'_>, pod: &Document, reason: &str) -> Cause {
 }
 
 /// Adds the step of changing a pod's spec, in the object that the pod is made from.
-pub(super) fn fix(cause: Cause, pod: &Document, change: &str) -> Cause {
-    let Some(owner) = pod.meta.controller() else {
+pub(super) fn fix(cause: Cause, pod: &dyn Subject, change: &str) -> Cause {
+    let Some(owner) = pod.controller() else {
         return cause.advise(format!("{change} (recreate the pod to change it)"));
     };
     match (controlling_workload(pod), owner.kind.as_str(), &owner.name) {
@@ -392,11 +396,11 @@ pub(super) fn fix(cause: Cause, pod: &Document, change: &str) -> Cause {
 }
 
 /// `KIND/NAME` of the Deployment, StatefulSet or DaemonSet that the pod is made from.
-pub(super) fn controlling_workload(pod: &Document) -> Option<String> {
-    let owner = pod.meta.controller()?;
+pub(super) fn controlling_workload(pod: &dyn Subject) -> Option<String> {
+    let owner = pod.controller()?;
     match owner.kind.as_str() {
         "ReplicaSet" => {
-            let hash = pod.meta.labels.get("pod-template-hash")?;
+            let hash = pod.label("pod-template-hash")?;
             Some(format!(
                 "deployment/{}",
                 owner.name.strip_suffix(hash)?.strip_suffix('-')?

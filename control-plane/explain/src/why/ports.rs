@@ -6,19 +6,20 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use pintle_kube_types::access::Meta as _;
+use k8s_openapi::api::core::v1::{self as core, ContainerPort, Pod, Service, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::connection::{Hop, Outcome, Stage};
-use pintle_kube_types::lookup::{items, text};
 use pintle_rest::{ApiError, Object, Resource};
 use pintle_util::sort::Order as _;
 use serde::Deserialize;
-use serde_json::Value;
 
-use super::document::{Document, addresses, containers, number, plain};
+use super::document::{Subject as _, pairs};
 use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
+use super::service_fields::{Protocol as _, ServiceFields as _, describe_port};
 use super::symptom::Container;
-use super::words::some;
+use super::words::{plain, some};
 use super::{Cause, Code, Severity, probe};
 
 /// Seconds that a container without any socket counts as starting.
@@ -52,16 +53,9 @@ impl Sockets {
     }
 }
 
-pub(super) async fn listening(
-    inquiry: &mut Inquiry<'_>,
-    pod: &Document,
-    need: Need,
-) -> Option<Sockets> {
-    let node = Resource::NODE.object("", text(&pod["spec"]["nodeName"]));
-    let path = node
-        .join("proxy")
-        .join("sockets")
-        .query("pod", &pod.meta.uid);
+pub(super) async fn listening(inquiry: &mut Inquiry<'_>, pod: &Pod, need: Need) -> Option<Sockets> {
+    let node = Resource::NODE.object("", pod.node_name());
+    let path = node.join("proxy").join("sockets").query("pod", pod.uid());
     let sockets = inquiry.via_node(pod, &path).await.and_then(|body| {
         serde_json::from_slice(&body).map_err(|error| ApiError::decode(&path.path, &error))
     });
@@ -73,55 +67,58 @@ pub(super) async fn listening(
     inquiry.checked(&what, sockets, need)
 }
 
-pub(super) fn protocol(port: &Value) -> &str {
-    port["protocol"].as_str().unwrap_or("TCP")
-}
-
 /// The ports of the containers that keep running.
-pub(super) fn declared(pod: &Document) -> impl Iterator<Item = &Value> {
-    let running = containers(pod).filter(|it| !Container::of(pod, text(&it["name"])).is_init);
-    running.flat_map(|container| items(&container["ports"]))
+pub(super) fn declared(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
+    pod.lasting_containers()
+        .flat_map(|container| container.ports.or_zero())
 }
 
-fn describe_declared(pod: &Document) -> String {
-    let ports = declared(pod).map(|port| match text(&port["name"]) {
-        "" => format!("{}/{}", port["containerPort"], protocol(port)),
-        name => format!("{}/{} ({name})", port["containerPort"], protocol(port)),
-    });
+fn describe_declared(pod: &Pod) -> String {
+    let ports = declared(pod)
+        .map(|port| describe_port(port.container_port, port.protocol(), port.name.or_zero()));
     format!("declared ports: {}", some(ports))
 }
 
 /// The number that a Service port leads to in this pod; `None` if the pod has no port of that name.
-pub(super) fn target(pod: &Document, port: &Value) -> Option<i64> {
-    match &port["targetPort"] {
-        Value::String(name) => declared(pod)
-            .find(|it| it["name"] == name.as_str() && protocol(it) == protocol(port))
-            .map(|it| number(&it["containerPort"])),
-        target if number(target) == 0 => Some(number(&port["port"])),
-        target => Some(number(target)),
+pub(super) fn target(pod: &Pod, port: &ServicePort) -> Option<i32> {
+    match &port.target_port {
+        Some(IntOrString::String(name)) => declared(pod)
+            .find(|own| own.name.as_ref() == Some(name) && own.protocol() == port.protocol())
+            .map(|own| own.container_port),
+        None | Some(IntOrString::Int(0)) => Some(port.port),
+        Some(IntOrString::Int(number)) => Some(*number),
     }
 }
 
 /// Whether the pod's spec mentions the port.
-fn is_mentioned(pod: &Document, target: i64, wanted: &str) -> bool {
-    let probes = containers(pod)
-        .flat_map(|it| ["readinessProbe", "livenessProbe", "startupProbe"].map(|kind| &it[kind]));
-    declared(pod).any(|it| it["containerPort"] == target && protocol(it) == wanted)
-        || (wanted == "TCP" && probes.map(probe::port).any(|port| *port == target))
+fn is_mentioned(pod: &Pod, target: i32, wanted: &str) -> bool {
+    let probes = pod.all_containers().flat_map(|container| {
+        [
+            &container.readiness_probe,
+            &container.liveness_probe,
+            &container.startup_probe,
+        ]
+    });
+    let mut probed = probes.flatten().filter_map(probe::port);
+    declared(pod).any(|port| port.container_port == target && port.protocol() == wanted)
+        || (wanted == "TCP" && probed.any(|port| port == IntOrString::Int(target)))
 }
 
 /// Whether the pod can forward a port without a socket, as a service mesh or a virtual machine does.
-pub(super) fn can_redirect(pod: &Document) -> bool {
-    let is_capable = |container: &Value| {
-        let security = &container["securityContext"];
-        let added = items(&security["capabilities"]["add"]);
-        security["privileged"] == true || added.iter().any(|it| it == "NET_ADMIN" || it == "ALL")
+pub(super) fn can_redirect(pod: &Pod) -> bool {
+    let is_capable = |container: &core::Container| {
+        let security = container.security_context.or_zero();
+        let added = security.capabilities.or_zero().add.or_zero();
+        security.privileged == Some(true)
+            || added
+                .iter()
+                .any(|name| name == "NET_ADMIN" || name == "ALL")
     };
-    containers(pod).any(is_capable) || pod.meta.labels.contains_key("kubevirt.io")
+    pod.all_containers().any(is_capable) || pod.label("kubevirt.io").is_some()
 }
 
 /// One pod of each of the largest controllers, with the number of pods that it stands for.
-pub(super) fn samples(inquiry: &mut Inquiry<'_>, ready: &[&Object]) -> Vec<(Document, usize)> {
+pub(super) fn samples(inquiry: &mut Inquiry<'_>, ready: &[&Object]) -> Vec<(Pod, usize)> {
     let mut groups: BTreeMap<&str, (&Object, usize)> = BTreeMap::new();
     for pod in ready {
         let owner = pod.meta.controller().map_or(&pod.meta.uid, |it| &it.uid);
@@ -132,11 +129,7 @@ pub(super) fn samples(inquiry: &mut Inquiry<'_>, ready: &[&Object]) -> Vec<(Docu
     groups.truncate(MAX_SAMPLES);
     let mut samples = Vec::new();
     for (object, size) in groups {
-        samples.extend(
-            inquiry
-                .decode(&Resource::POD, object)
-                .map(|pod| (pod, size)),
-        );
+        samples.extend(inquiry.decode::<Pod>(object).map(|pod| (pod, size)));
     }
     samples
 }
@@ -144,10 +137,10 @@ pub(super) fn samples(inquiry: &mut Inquiry<'_>, ready: &[&Object]) -> Vec<(Docu
 /// Checks the Service's ports against one of the ready pods of each controller.
 pub(super) async fn check(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
+    service: &Service,
     ready: &[&Object],
 ) -> Vec<Cause> {
-    let ports = items(&service["spec"]["ports"]);
+    let ports = service.ports();
     let samples = samples(inquiry, ready);
     let mut causes = Vec::new();
     for (pod, size) in &samples {
@@ -155,7 +148,7 @@ pub(super) async fn check(
         let mut numbered = Vec::new();
         for port in ports {
             match target(pod, port) {
-                Some(target) if protocol(port) == "SCTP" => {
+                Some(target) if port.protocol() == "SCTP" => {
                     if !is_mentioned(pod, target, "SCTP") {
                         let reason = "nodes do not report SCTP sockets, and the pod does not declare the port";
                         unconfirmed(inquiry, service, port, reason);
@@ -173,7 +166,7 @@ pub(super) async fn check(
             }
         }
         // Clients of a headless Service connect to the pod directly, whatever the targetPort.
-        if !numbered.is_empty() && service["spec"]["clusterIP"] != "None" {
+        if !numbered.is_empty() && !service.is_headless() {
             found.extend(closed(inquiry, service, pod, &numbered).await);
         }
         for mut cause in found {
@@ -181,7 +174,7 @@ pub(super) async fn check(
             causes.push(cause.at(pod.link()));
         }
     }
-    let is_sound = |pod: &&Document| {
+    let is_sound = |pod: &&Pod| {
         !causes
             .iter()
             .any(|it: &Cause| it.chain.contains(&pod.link()))
@@ -189,7 +182,7 @@ pub(super) async fn check(
     if let Some(sound) = samples.iter().map(|it| &it.0).find(is_sound) {
         let fact = format!(
             "the selector {} selects pods of several controllers, and pod {} of another one does serve the port",
-            service.selector(),
+            pairs(service.selector()),
             sound.name()
         );
         for cause in causes
@@ -207,22 +200,22 @@ pub(super) async fn check(
 }
 
 /// Warns of a port that may well work, but was not seen to.
-fn unconfirmed(inquiry: &mut Inquiry<'_>, service: &Document, port: &Value, reason: &str) {
+fn unconfirmed(inquiry: &mut Inquiry<'_>, service: &Service, port: &ServicePort, reason: &str) {
     let what = format!(
         "whether port {} of {}/{} is served",
-        port["port"],
+        port.port,
         service.namespace(),
         service.name()
     );
     inquiry.skip(&what, reason, Need::Caveat);
 }
 
-fn unnamed(service: &Document, pod: &Document, port: &Value, severity: Severity) -> Cause {
+fn unnamed(service: &Service, pod: &Pod, port: &ServicePort, severity: Severity) -> Cause {
     let summary = format!(
         "port {} has the targetPort {}, and the pod has no {} port of that name",
-        port["port"],
-        plain(&port["targetPort"]),
-        protocol(port),
+        port.port,
+        port.target_port.as_ref().map_or_default(plain),
+        port.protocol(),
     );
     Cause::new(Code::WrongTargetPort, severity, summary)
         .fact(describe_declared(pod))
@@ -234,12 +227,13 @@ fn unnamed(service: &Document, pod: &Document, port: &Value, severity: Severity)
 
 async fn closed(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
-    pod: &Document,
-    ports: &[(&Value, i64)],
+    service: &Service,
+    pod: &Pod,
+    ports: &[(&ServicePort, i32)],
 ) -> Vec<Cause> {
     // Without the node's page, only a declaration or a probe of this ready pod is evidence of a socket.
-    let is_doubtful = |(port, target): &(&Value, i64)| !is_mentioned(pod, *target, protocol(port));
+    let is_doubtful =
+        |(port, target): &(&ServicePort, i32)| !is_mentioned(pod, *target, port.protocol());
     let need = if ports.iter().any(is_doubtful) {
         Need::Verdict
     } else {
@@ -252,7 +246,7 @@ async fn closed(
             .map(|(port, target)| {
                 let summary = format!(
                     "port {} targets port {target}, which the pod does not declare",
-                    port["port"]
+                    port.port
                 );
                 Cause::note(Code::WrongTargetPort, summary)
                     .fact(describe_declared(pod))
@@ -264,15 +258,16 @@ async fn closed(
             });
         return notes.collect();
     };
-    let starts =
-        containers(pod).filter_map(|it| Container::of(pod, text(&it["name"])).running_since());
+    let starts = pod
+        .all_containers()
+        .filter_map(|container| Container::of(pod, &container.name).running_since());
     let is_young = inquiry.age(starts.max()) < STARTUP;
     let mut causes = Vec::new();
     for (port, target) in ports {
-        let all = sockets.of(protocol(port));
+        let all = sockets.of(port.protocol());
         let bound: Vec<&SocketAddr> = all
             .iter()
-            .filter(|it| i64::from(it.port()) == *target)
+            .filter(|it| i32::from(it.port()) == *target)
             .collect();
         if bound.iter().any(|it| !it.ip().to_canonical().is_loopback()) {
             causes.extend(wrong_address(inquiry, service, pod, port, &bound).await);
@@ -292,15 +287,15 @@ async fn closed(
         } else {
             "the pod listens only on loopback"
         };
-        let summary = format!("port {} targets port {target}, where {what}", port["port"]);
+        let summary = format!("port {} targets port {target}, where {what}", port.port);
         let cause = Cause::new(Code::WrongTargetPort, severity, summary)
-            .fact(sockets.describe(protocol(port)))
+            .fact(sockets.describe(port.protocol()))
             .fact(describe_declared(pod))
             .facts(
                 can_redirect(pod)
                     .then(|| "the pod may forward the port without a socket".to_owned()),
             );
-        let other = if protocol(port) == "UDP" {
+        let other = if port.protocol() == "UDP" {
             "TCP"
         } else {
             "UDP"
@@ -308,7 +303,7 @@ async fn closed(
         let has_other = sockets
             .of(other)
             .iter()
-            .any(|it| i64::from(it.port()) == *target);
+            .any(|it| i32::from(it.port()) == *target);
         causes.push(if bound.is_empty() && has_other {
             let cause = cause.fact(format!("the pod listens on that port with {other}"));
             cause.step(
@@ -316,11 +311,8 @@ async fn closed(
                 service.kubectl("edit", &[]),
             )
         } else if !bound.is_empty() {
-            listen_on_any(
-                cause,
-                pod,
-                items(&service["spec"]["ipFamilies"]).iter().map(text),
-            )
+            let families = service.spec.or_zero().ip_families.or_zero();
+            listen_on_any(cause, pod, families.iter().map(String::as_str))
         } else if all.is_empty() {
             cause.step(
                 "See why the application does not listen",
@@ -342,7 +334,7 @@ fn family(address: IpAddr) -> &'static str {
 
 fn listen_on_any<'a>(
     cause: Cause,
-    pod: &Document,
+    pod: &Pod,
     mut families: impl Iterator<Item = &'a str>,
 ) -> Cause {
     let any = if families.any(|it| it == "IPv6") {
@@ -356,19 +348,19 @@ fn listen_on_any<'a>(
 /// The cause, if the sockets on a target port miss the pod's address in one of the Service's IP families.
 async fn wrong_address(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
-    pod: &Document,
-    port: &Value,
+    service: &Service,
+    pod: &Pod,
+    port: &ServicePort,
     bound: &[&SocketAddr],
 ) -> Option<Cause> {
-    let families = items(&service["spec"]["ipFamilies"]);
+    let families = service.spec.or_zero().ip_families.or_zero();
     let target = bound.first()?.port();
-    let mut endpoints = addresses(pod);
+    let mut endpoints: Vec<IpAddr> = pod.held_ips().collect();
     endpoints.retain(|address| families.iter().any(|it| it == family(*address)));
     let mut missed = Vec::new();
     for address in &endpoints {
         let endpoint = SocketAddr::new(*address, target);
-        if !accepts(inquiry, pod, bound, endpoint, protocol(port)).await {
+        if !accepts(inquiry, pod, bound, endpoint, port.protocol()).await {
             missed.push(family(*address));
         }
     }
@@ -387,14 +379,11 @@ async fn wrong_address(
     };
     let summary = format!(
         "port {} targets port {target}, which is closed on the pod's {} address",
-        port["port"],
+        port.port,
         missed.join(" and ")
     );
     let cause = Cause::new(Code::WrongTargetPort, severity, summary)
-        .fact(format!(
-            "the Service's ipFamilies: {}",
-            some(families.iter().map(text))
-        ))
+        .fact(format!("the Service's ipFamilies: {}", some(families)))
         .fact(format!(
             "sockets on that port: {}",
             some(bound.iter().map(ToString::to_string))
@@ -405,7 +394,7 @@ async fn wrong_address(
 /// Whether one of the sockets on the endpoint's port accepts connections to its address.
 async fn accepts(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     bound: &[&SocketAddr],
     endpoint: SocketAddr,
     protocol: &str,
@@ -424,7 +413,7 @@ async fn accepts(
     }
     // `[::]` accepts IPv4 unless the socket has IPV6_V6ONLY, which only the page `/connection` reports.
     let path = Resource::NODE
-        .object("", text(&pod["spec"]["nodeName"]))
+        .object("", pod.node_name())
         .join("proxy")
         .join("connection")
         .query("from", &endpoint.ip().to_string())

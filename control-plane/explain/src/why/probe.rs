@@ -1,11 +1,11 @@
 //! Probes that fail.
 
-use pintle_kube_types::lookup::text;
+use k8s_openapi::api::core::v1::{self as core, Pod, Probe};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason::{self as reason, PROBE_KILL};
-use serde_json::Value;
 
 use super::container::with_log;
-use super::document::{Document, find, number, plain, time};
 use super::inquiry::{Event, Inquiry, Need};
 use super::pod::fix;
 use super::symptom::Container;
@@ -17,59 +17,70 @@ struct Kind {
     code: Code,
     name: &'static str,
     field: &'static str,
+    probe: fn(&core::Container) -> Option<&Probe>,
 }
 
 const READINESS: Kind = Kind {
     code: Code::ReadinessProbe,
     name: "readiness",
     field: "readinessProbe",
+    probe: |spec| spec.readiness_probe.as_ref(),
 };
 const LIVENESS: Kind = Kind {
     code: Code::LivenessProbe,
     name: "liveness",
     field: "livenessProbe",
+    probe: |spec| spec.liveness_probe.as_ref(),
 };
 const STARTUP: Kind = Kind {
     code: Code::StartupProbe,
     name: "startup",
     field: "startupProbe",
+    probe: |spec| spec.startup_probe.as_ref(),
 };
 
 /// Seconds from a container's start until its probe can have reached the failure threshold.
-fn allowance(probe: &Value) -> i64 {
-    let period = probe["periodSeconds"].as_i64().unwrap_or(10);
-    let failures = probe["failureThreshold"].as_i64().unwrap_or(3);
-    let attempts = failures.max(number(&probe["successThreshold"]));
-    number(&probe["initialDelaySeconds"]).saturating_add(period.saturating_mul(attempts))
+fn allowance(probe: &Probe) -> i64 {
+    let period = probe.period_seconds.unwrap_or(10);
+    let failures = probe.failure_threshold.unwrap_or(3);
+    let attempts = failures.max(probe.success_threshold.unwrap_or_default());
+    let delay = probe.initial_delay_seconds.unwrap_or_default();
+    i64::from(delay) + i64::from(period) * i64::from(attempts)
 }
 
-/// The port that a probe connects to, or null.
-pub(super) fn port(probe: &Value) -> &Value {
-    let mut ports = ["httpGet", "tcpSocket", "grpc"]
-        .into_iter()
-        .map(|handler| &probe[handler]["port"]);
-    ports.find(|port| !port.is_null()).unwrap_or(&Value::Null)
+/// The port that a probe connects to.
+pub(super) fn port(probe: &Probe) -> Option<IntOrString> {
+    let http = probe.http_get.as_ref().map(|action| action.port.clone());
+    http.or_else(|| Some(probe.tcp_socket.as_ref()?.port.clone()))
+        .or_else(|| Some(IntOrString::Int(probe.grpc.as_ref()?.port)))
 }
 
 /// Leaves out arguments, query and headers, which can hold credentials.
-fn describe(probe: &Value) -> String {
-    let port = plain(port(probe));
-    let action = if !probe["httpGet"].is_null() {
-        let path = text(&probe["httpGet"]["path"]).split('?').next();
+fn describe(probe: &Probe) -> String {
+    let port = port(probe).map_or_default(|port| match port {
+        IntOrString::Int(number) => number.to_string(),
+        IntOrString::String(name) => name,
+    });
+    let action = if let Some(http) = &probe.http_get {
+        let path = http.path.or_zero().split('?').next();
         format!("GET {} on port {port}", path.unwrap_or_default())
-    } else if !probe["tcpSocket"].is_null() {
+    } else if probe.tcp_socket.is_some() {
         format!("TCP connection to port {port}")
-    } else if probe["grpc"].is_null() {
-        format!("command {}", text(&probe["exec"]["command"][0]))
-    } else {
+    } else if probe.grpc.is_some() {
         format!("gRPC health check on port {port}")
+    } else {
+        let command = probe
+            .exec
+            .as_ref()
+            .map_or_default(|exec| exec.command.or_zero());
+        format!("command {}", command.first().map_or_default(String::as_str))
     };
     format!(
         "probe: {action} every {}s, timeout {}s, initial delay {}s, failure threshold {}",
-        probe["periodSeconds"].as_i64().unwrap_or(10),
-        probe["timeoutSeconds"].as_i64().unwrap_or(1),
-        number(&probe["initialDelaySeconds"]),
-        probe["failureThreshold"].as_i64().unwrap_or(3),
+        probe.period_seconds.unwrap_or(10),
+        probe.timeout_seconds.unwrap_or(1),
+        probe.initial_delay_seconds.unwrap_or_default(),
+        probe.failure_threshold.unwrap_or(3),
     )
 }
 
@@ -85,22 +96,21 @@ fn last_failure<'a>(events: &'a [Event], container: &str, kind: Kind) -> Option<
 /// A running container that has not passed its readiness probe or, if not `started`, its startup probe.
 pub(super) async fn unready(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
     started: bool,
 ) -> Cause {
     let (name, kind) = (container.name, if started { READINESS } else { STARTUP });
-    let probe = &container.spec[kind.field];
     let age = inquiry.age(container.running_since());
     let running = format!("it has run for {}", duration(age));
-    if probe.is_null() {
-        let summary = if container.spec["lifecycle"]["postStart"].is_null() {
-            format!("container {name} is starting")
-        } else {
+    let Some(probe) = (kind.probe)(container.spec) else {
+        let summary = if container.has_post_start() {
             format!("the postStart hook of container {name} has not returned")
+        } else {
+            format!("container {name} is starting")
         };
         return Cause::progressing(Code::Starting, summary).fact(running);
-    }
+    };
     let events = inquiry.events(pod, Need::Detail).await;
     let failure = last_failure(&events, name, kind);
     // A startup probe that runs out of attempts restarts the container, which is another symptom.
@@ -134,16 +144,13 @@ pub(super) async fn unready(
 }
 
 /// Adds the step for a probe that cannot reach its container, or else `change`.
-fn correct(
-    cause: Cause,
-    pod: &Document,
-    container: Container<'_>,
-    kind: Kind,
-    change: &str,
-) -> Cause {
-    let (field, probe) = (kind.field, &container.spec[kind.field]);
-    if let Some(name) = port(probe).as_str()
-        && find(&container.spec["ports"], "name", name).is_null()
+fn correct(cause: Cause, pod: &Pod, container: Container<'_>, kind: Kind, change: &str) -> Cause {
+    let field = kind.field;
+    let Some(probe) = (kind.probe)(container.spec) else {
+        return fix(cause, pod, change);
+    };
+    if let Some(IntOrString::String(name)) = port(probe)
+        && !(container.spec.ports().iter()).any(|port| port.name.or_zero() == name)
     {
         let cause = cause.fact(format!(
             "container {} has no port named {name}",
@@ -154,11 +161,12 @@ fn correct(
         );
         return fix(cause, pod, &change);
     }
-    let hosts = ["httpGet", "tcpSocket"].map(|handler| text(&probe[handler]["host"]));
-    if let Some(host) = hosts
-        .into_iter()
+    let http = probe.http_get.iter().map(|action| action.host.or_zero());
+    let tcp = probe.tcp_socket.iter().map(|action| action.host.or_zero());
+    if let Some(host) = http
+        .chain(tcp)
         .find(|host| matches!(*host, "localhost" | "127.0.0.1" | "::1"))
-        && pod["spec"]["hostNetwork"] != true
+        && !pod.host_network()
     {
         let cause = cause.fact(format!(
             "the node sends the probe, so its host {host} is the node and not the pod"
@@ -171,29 +179,28 @@ fn correct(
 /// The cause, if a liveness or startup probe ended the container's last run.
 pub(super) async fn killed(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
 ) -> Option<Cause> {
     let kinds = [LIVENESS, STARTUP];
     if kinds
         .iter()
-        .all(|kind| container.spec[kind.field].is_null())
+        .all(|kind| (kind.probe)(container.spec).is_none())
     {
         return None;
     }
-    let (name, exit) = (container.name, container.last_exit());
+    let name = container.name;
     let events = inquiry.events(pod, Need::Detail).await;
     let (kill, kind) = events.iter().find_map(|event| {
         let is_kill = event.reason == "Killing" && event.container == name;
         let by = |kind: &Kind| event.message.contains(&PROBE_KILL.with([&kind.name]));
         Some((event, kinds.into_iter().find(|kind| is_kill && by(kind))?))
     })?;
-    let probe = &container.spec[kind.field];
+    let probe = (kind.probe)(container.spec)?;
     // Events are rate-limited, so in a long loop the newest can be of an earlier run. It then counts if the
     // last run ended as a stopped process does.
-    let is_of_run = kill.age <= inquiry.age(time(&exit["startedAt"]));
-    let looks_stopped = matches!(number(&exit["exitCode"]), 0 | 137 | 143);
-    if !is_of_run && !looks_stopped {
+    let is_of_run = kill.age <= inquiry.age(container.last_started());
+    if !is_of_run && !container.looks_stopped() {
         return None;
     }
     let summary = format!(

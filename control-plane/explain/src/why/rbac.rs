@@ -1,33 +1,38 @@
 //! Roles and bindings that do not grant what they name.
 
-use pintle_kube_types::lookup::{items, text};
-use pintle_rest::BUILT_IN;
-use pintle_rest::Resource;
-use serde_json::Value;
+use k8s_openapi::api::rbac::v1::{self as rbac, ClusterRole, PolicyRule, RoleRef};
+use pintle_kube_types::access::prelude::*;
+use pintle_rest::{BUILT_IN, Resource};
+use serde_json::json;
 
-use super::document::Document;
+use super::document::Subject;
 use super::inquiry::{Inquiry, Need};
 use super::words::some;
 use super::{Cause, Code, Link, pod, referent};
 
 /// The default roles and bindings also name components that a cluster need not run.
-fn is_default(object: &Document) -> bool {
-    object["metadata"]["labels"]["kubernetes.io/bootstrapping"] == "rbac-defaults"
+fn is_default(object: &dyn Subject) -> bool {
+    object.label("kubernetes.io/bootstrapping") == Some("rbac-defaults")
 }
 
-pub(super) async fn binding(inquiry: &mut Inquiry<'_>, binding: &Document) -> Vec<Cause> {
+pub(super) async fn binding(
+    inquiry: &mut Inquiry<'_>,
+    binding: &dyn Subject,
+    subjects: &[rbac::Subject],
+    role: &RoleRef,
+) -> Vec<Cause> {
     if is_default(binding) {
         return Vec::new();
     }
-    let (subjects, resource) = (items(&binding["subjects"]), Resource::SERVICE_ACCOUNT);
+    let resource = Resource::SERVICE_ACCOUNT;
     let mut causes = Vec::new();
     for subject in subjects {
-        let name = text(&subject["name"]);
-        let namespace = match text(&subject["namespace"]) {
+        let name = subject.name.as_str();
+        let namespace = match subject.namespace.or_zero() {
             "" => binding.namespace(),
             namespace => namespace,
         };
-        if subject["kind"] != "ServiceAccount"
+        if subject.kind != "ServiceAccount"
             || inquiry
                 .exists(&resource, namespace, name, Need::Detail)
                 .await
@@ -51,19 +56,18 @@ pub(super) async fn binding(inquiry: &mut Inquiry<'_>, binding: &Document) -> Ve
     }
     // No pod can use a missing account, so none lacks the permissions.
     pod::demote(&mut causes);
-    let role = &binding["roleRef"];
-    let resource = if role["kind"] == "Role" {
+    let resource = if role.kind == "Role" {
         Resource::ROLE
     } else {
         Resource::CLUSTER_ROLE
     };
-    let name = text(&role["name"]);
+    let name = &role.name;
     if let Some(cause) = referent::check(inquiry, binding, "roleRef", &resource, name).await {
         causes.push(
             cause.fact("the binding grants nothing; to change roleRef, it must be recreated"),
         );
     } else if let Some(role) = inquiry
-        .get(&resource, binding.namespace(), name, Need::Detail)
+        .get_any(&resource, binding.namespace(), name, Need::Detail)
         .await
         .found()
     {
@@ -72,33 +76,39 @@ pub(super) async fn binding(inquiry: &mut Inquiry<'_>, binding: &Document) -> Ve
     causes
 }
 
+/// The rules of an aggregated role are reported at the roles that they come from.
+pub(super) fn cluster_role(cluster_role: &ClusterRole) -> Vec<Cause> {
+    match cluster_role.aggregation_rule {
+        Some(_) => Vec::new(),
+        None => role(cluster_role, cluster_role.rules.or_zero()),
+    }
+}
+
 /// Rules that name a built-in resource in the wrong API group, or by its kind, unless another rule grants it.
-pub(super) fn role(role: &Document) -> Vec<Cause> {
-    if is_default(role) || !role["aggregationRule"].is_null() {
+pub(super) fn role(role: &dyn Subject, rules: &[PolicyRule]) -> Vec<Cause> {
+    if is_default(role) {
         return Vec::new();
     }
-    let rules = items(&role["rules"]);
-    let has = |list: &Value, wanted: &str| items(list).iter().any(|it| it == wanted || it == "*");
+    let has = |list: &[String], wanted: &str| list.iter().any(|name| name == wanted || name == "*");
     let misnamed = |resource: &Resource| {
         let (group, plural) = (&*resource.group, &*resource.plural);
-        if rules
-            .iter()
-            .any(|it| has(&it["apiGroups"], group) && has(&it["resources"], plural))
-        {
+        if rules.iter().any(|rule| {
+            has(rule.api_groups.or_zero(), group) && has(rule.resources.or_zero(), plural)
+        }) {
             return None;
         }
         let (groups, name) = rules.iter().find_map(|rule| {
-            let mut names = items(&rule["resources"]).iter().map(text);
+            let mut names = rule.resources.or_zero().iter();
             let name = names.find(|it| {
                 it.eq_ignore_ascii_case(plural) || it.eq_ignore_ascii_case(&resource.kind)
             })?;
             // A custom group, which has a dot, can have its own resource of that name.
-            let is_built_in = |it: &Value| it == group || !text(it).contains(['.', '*']);
-            let groups = &rule["apiGroups"];
-            items(groups)
+            let is_built_in = |named: &String| named == group || !named.contains(['.', '*']);
+            let groups = rule.api_groups.or_zero();
+            groups
                 .iter()
                 .all(is_built_in)
-                .then_some((groups, name))
+                .then(|| (json!(groups), name))
         })?;
         let summary = format!(
             "a rule of {} names {name} in apiGroups {groups}, which have no such resource",

@@ -2,24 +2,23 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::Pod;
-use pintle_kube_codec::Codec as _;
-use pintle_kube_types::access::Meta as _;
-use pintle_kube_types::access::ObjectExt as _;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, PodSpec};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::{Action, State, Subject, assess};
-use pintle_kube_types::lookup::{items, text};
+
 use pintle_kube_types::placement;
 use pintle_kube_types::storage::LOCAL_NODE;
-use pintle_rest::Resource;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::advice::{self, Change};
-use super::document::{Document, number, time};
+use super::document::Subject as _;
 use super::inquiry::{Inquiry, Need};
 use super::storage::{LAST_BACKUP, claim_names};
 use super::words::{Command, count, kubectl, some};
-use super::{Cause, Code, Link, node, workload};
+use super::{Cause, Code, Link, node};
 
 /// Volumes that get a fact and commands.
 const MAX_VOLUMES: usize = 20;
@@ -33,11 +32,17 @@ struct Claim<'a> {
     target: Option<String>,
 }
 
+/// The field of the annotation [`LAST_BACKUP`] that is read here.
+#[derive(Deserialize)]
+struct Saved {
+    time: Timestamp,
+}
+
 /// What stands in the way of the restores.
 #[derive(Default)]
 struct Obstacles {
     /// The StatefulSets that would recreate a claim empty, each with the most replicas at which it does not.
-    sets: BTreeMap<Link, (Document, i64)>,
+    sets: BTreeMap<Link, (StatefulSet, i32)>,
     /// The pods on the lost node, which hold the claims.
     holders: Vec<Link>,
     /// All volumes, and the pods of those StatefulSets on other nodes.
@@ -46,11 +51,10 @@ struct Obstacles {
 
 /// The cause for the built-in volumes on a lost node.
 pub(super) async fn volumes(inquiry: &mut Inquiry<'_>, lost: &str) -> Option<Cause> {
-    let mut volumes = inquiry
-        .all(&Resource::PERSISTENT_VOLUME, "", Need::Detail)
-        .await?;
-    volumes.retain(|it| {
-        it["metadata"]["annotations"][LOCAL_NODE] == lost && it["status"]["phase"] == "Bound"
+    let mut volumes = inquiry.all::<PersistentVolume>("", Need::Detail).await?;
+    volumes.retain(|volume| {
+        volume.annotation(LOCAL_NODE) == Some(lost)
+            && volume.status.or_zero().phase.or_zero() == "Bound"
     });
     volumes.first()?;
     let summary = format!(
@@ -61,19 +65,16 @@ pub(super) async fn volumes(inquiry: &mut Inquiry<'_>, lost: &str) -> Option<Cau
         .advise("Only the machine has the current data: start it again");
     let mut claims = Vec::new();
     for volume in volumes.iter().take(MAX_VOLUMES) {
-        let [namespace, name] =
-            ["namespace", "name"].map(|it| text(&volume["spec"]["claimRef"][it]));
-        let saved: Value =
-            serde_json::from_str(text(&volume["metadata"]["annotations"][LAST_BACKUP]))
-                .unwrap_or_default();
+        let claim = volume.spec.or_zero().claim_ref.or_zero();
+        let namespace = claim.namespace.or_zero();
+        let name = claim.name.or_zero();
+        let saved = volume.annotation(LAST_BACKUP).unwrap_or_default();
         let volume = volume.name();
         let subject = format!("volume {volume} of claim {namespace}/{name}");
-        if time(&saved["time"]).is_none() {
-            cause = cause.fact(format!("{subject} has no backup"));
-        } else {
+        if let Ok(Saved { time }) = serde_json::from_str(saved) {
             cause = cause.fact(format!(
                 "{subject} was backed up {}",
-                inquiry.ago(&saved["time"])
+                inquiry.ago(Some(time))
             ));
             claims.push(Claim {
                 namespace,
@@ -81,6 +82,8 @@ pub(super) async fn volumes(inquiry: &mut Inquiry<'_>, lost: &str) -> Option<Cau
                 volume,
                 target: None,
             });
+        } else {
+            cause = cause.fact(format!("{subject} has no backup"));
         }
     }
     if volumes.len() > MAX_VOLUMES {
@@ -107,27 +110,23 @@ async fn prepare(
     lost: &str,
     claims: &mut [Claim<'_>],
 ) -> Option<Obstacles> {
-    let mut nodes = inquiry.all(&Resource::NODE, "", Need::Detail).await?;
-    nodes.retain(|it| {
-        it.name() != lost && node::is_ready(it) && items(&it["spec"]["taints"]).is_empty()
+    let mut nodes = inquiry.all::<Node>("", Need::Detail).await?;
+    nodes.retain(|node| {
+        node.name() != lost && node.is_ready() && node.spec.or_zero().taints.or_zero().is_empty()
     });
     let mut found = Obstacles::default();
     found.state.volumes = advice::volumes(inquiry).await?;
     for claim in claims {
-        let pods = inquiry
-            .all(&Resource::POD, claim.namespace, Need::Detail)
-            .await?;
+        let pods = inquiry.all::<Pod>(claim.namespace, Need::Detail).await?;
         let sets = inquiry
-            .all(&Resource::STATEFUL_SET, claim.namespace, Need::Detail)
+            .all::<StatefulSet>(claim.namespace, Need::Detail)
             .await?;
         let mut user = None;
         for pod in &pods {
             if claim_names(pod).iter().any(|it| it.0 == claim.name) {
-                user = Some((
-                    &pod.json,
-                    pod.meta.controller().map_or("", |it| it.uid.as_str()),
-                ));
-                if pod["spec"]["nodeName"] == lost && !found.holders.contains(&pod.link()) {
+                let owner = pod.controller().map_or("", |owner| owner.uid.as_str());
+                user = Some((pod.spec.or_zero(), owner));
+                if pod.node_name() == lost && !found.holders.contains(&pod.link()) {
                     found.holders.push(pod.link());
                 }
             }
@@ -136,48 +135,65 @@ async fn prepare(
             let Some(position) = position(set, claim.name) else {
                 continue;
             };
-            user = Some((&set["spec"]["template"], set.meta.uid.as_str()));
+            user = Some((set.pod_spec(), set.uid()));
             let (_, replicas) = found.sets.entry(set.link()).or_insert_with(|| {
                 let others = pods
                     .iter()
-                    .filter(|it| it.is_owned_by(&set.meta.uid) && it["spec"]["nodeName"] != lost);
+                    .filter(|pod| pod.is_owned_by(set.uid()) && pod.node_name() != lost);
                 found.state.pods.extend(others.filter_map(advice::facts_of));
                 (set.clone(), position)
             });
             *replicas = position.min(*replicas);
         }
-        let (template, owner) = user.unwrap_or((&Value::Null, ""));
-        claim.target = target(&nodes, &pods, &template["spec"], owner);
+        let (spec, owner) = user.unzip();
+        claim.target = target(&nodes, &pods, spec, owner.unwrap_or_default());
     }
     Some(found)
 }
 
 /// The number of replicas before the one for which the StatefulSet creates this claim.
-fn position(set: &Document, claim: &str) -> Option<i64> {
-    items(&set["spec"]["volumeClaimTemplates"])
-        .iter()
-        .find_map(|template| {
-            let prefix = format!("{}-{}-", text(&template["metadata"]["name"]), set.name());
-            let ordinal: u32 = claim.strip_prefix(&prefix)?.parse().ok()?;
-            let position = i64::from(ordinal) - number(&set["spec"]["ordinals"]["start"]);
-            (0..workload::replicas(set))
-                .contains(&position)
-                .then_some(position)
-        })
+fn position(set: &StatefulSet, claim: &str) -> Option<i32> {
+    let start = set
+        .spec
+        .ordinals
+        .as_ref()
+        .and_then(|ordinals| ordinals.start);
+    let mut templates = set.spec.volume_claim_templates.or_zero().iter();
+    templates.find_map(|template| {
+        let prefix = format!("{}-{}-", template.name(), set.name());
+        let ordinal: u32 = claim.strip_prefix(&prefix)?.parse().ok()?;
+        let position = i32::try_from(ordinal)
+            .ok()?
+            .checked_sub(start.unwrap_or(0))?;
+        (0..desired(set)).contains(&position).then_some(position)
+    })
+}
+
+fn desired(set: &StatefulSet) -> i32 {
+    set.spec.replicas.unwrap_or(1)
 }
 
 /// Prefers a node that the pod selects and that runs no other pod of its owner. With required anti-affinity, the
 /// restored pod would take the place of such a pod.
-fn target(nodes: &[Document], pods: &[Document], spec: &Value, owner: &str) -> Option<String> {
-    let pod = Pod::from_json_value(&json!({"spec": spec})).unwrap_or_default();
-    let apart =
-        &spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+fn target(nodes: &[Node], pods: &[Pod], spec: Option<&PodSpec>, owner: &str) -> Option<String> {
+    let pod = Pod {
+        spec: spec.cloned(),
+        ..Pod::default()
+    };
+    let apart = pod
+        .affinity()
+        .and_then(|affinity| affinity.pod_anti_affinity.as_ref());
+    let apart = apart.map_or_default(|rules| {
+        rules
+            .required_during_scheduling_ignored_during_execution
+            .or_zero()
+    });
     let ranked = nodes.iter().filter_map(|node| {
         let has_peer = pods
             .iter()
-            .any(|it| it.is_owned_by(owner) && it["spec"]["nodeName"] == node.name());
-        let is_selected = placement::allows(&pod, node.name(), Some(&node.meta.labels));
-        (!has_peer || items(apart).is_empty()).then_some((!is_selected, has_peer, node.name()))
+            .any(|peer| peer.is_owned_by(owner) && peer.node_name() == node.name());
+        let is_selected = placement::allows(&pod, node.name(), Some(node.labels()));
+        (!has_peer || apart.is_empty()).then_some((!is_selected, has_peer, node.name()))
     });
     Some(ranked.min()?.2.to_owned())
 }
@@ -210,7 +226,7 @@ fn steps(
     let mut scale_ups = Vec::new();
     for (set, replicas) in obstacles.sets.values() {
         let (text, [down, up]) = scaling(set, *replicas, &obstacles.state)?;
-        if let Some(owner) = set.meta.controller() {
+        if let Some(owner) = set.controller() {
             cause = cause.advise(format!(
                 "Pause the operator of {} {}, which may undo the next step",
                 owner.kind, owner.name
@@ -269,18 +285,25 @@ fn steps(
 
 /// The text of the step that scales a StatefulSet down, its command, and the command that undoes it. The retention
 /// policy changes in the same write as the replicas, so no order of the two deletes a claim.
-fn scaling(set: &Document, replicas: i64, state: &State) -> Option<(String, [Option<Command>; 2])> {
+fn scaling(
+    set: &StatefulSet,
+    replicas: i32,
+    state: &State,
+) -> Option<(String, [Option<Command>; 2])> {
     const POLICY: &str = "persistentVolumeClaimRetentionPolicy";
-    let [mut down, mut up] = [replicas, workload::replicas(set)].map(|it| json!({"replicas": it}));
-    let (mut scaled, mut retention) = (set.json.clone(), "");
-    if set["spec"][POLICY]["whenScaled"] == "Delete" {
+    let [mut down, mut up] = [replicas, desired(set)].map(|it| json!({"replicas": it}));
+    let mut scaled = set.clone();
+    let mut retention = "";
+    if let Some(policy) = &mut scaled.spec.persistent_volume_claim_retention_policy
+        && policy.when_scaled.or_zero() == "Delete"
+    {
         down[POLICY] = json!({"whenScaled": "Retain"});
         up[POLICY] = json!({"whenScaled": "Delete"});
-        scaled["spec"][POLICY] = down[POLICY].clone();
+        policy.when_scaled = Some("Retain".to_owned());
         retention = ", with whenScaled: Retain to keep its other claims";
     }
-    let scaled = StatefulSet::from_json_value(&scaled).ok()?;
-    let impact = assess(state, Action::Scale(&scaled, replicas.try_into().ok()?));
+
+    let impact = assess(state, Action::Scale(&scaled, replicas));
     if impact.losses().next().is_some() {
         return None;
     }

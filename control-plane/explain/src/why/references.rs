@@ -2,18 +2,18 @@
 //!
 //! Secrets are never requested. The node's message says which one is missing, or which key.
 
-use pintle_kube_types::access::Meta as _;
-use pintle_kube_types::lookup::{entries, items, text};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Volume};
+use pintle_kube_types::access::ConditionFields;
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::references::{Reference, References as _, Use};
 use pintle_kube_types::storage::RESTORE_REQUESTED;
 use pintle_reason as reason;
-use pintle_rest::Resource;
-use serde_json::Value;
 
-use super::document::{Document, containers, find, has_ended, time};
+use super::document::Subject as _;
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::fix;
 use super::rollout::Surge;
-use super::symptom::Container;
+use super::symptom::{Container, each_container};
 use super::words::{duration, kubectl, some};
 use super::{Cause, Code, Link, Severity, devices, disk, has_problem, storage};
 
@@ -29,14 +29,13 @@ const SECRET: &str = "Secret";
 /// Whether a volume or the sandbox has failed since the container ended, as after a reboot. Its exit is history then.
 pub(super) async fn blocks_restart(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
 ) -> bool {
-    let exit = &container.status["state"]["terminated"];
-    if has_ended(pod) || exit.is_null() {
+    if pod.has_ended() || container.state().terminated.is_none() {
         return false;
     }
-    let since = inquiry.age(time(&exit["finishedAt"])).min(CURRENT_EVENT);
+    let since = inquiry.age(container.last_finished()).min(CURRENT_EVENT);
     let events = inquiry.events(pod, Need::Detail).await;
     let mut later = events
         .iter()
@@ -49,7 +48,7 @@ pub(super) async fn blocks_restart(
     })
 }
 
-fn missing(pod: &Document, user: &str, kind: &str, name: &str) -> Cause {
+fn missing(pod: &Pod, user: &str, kind: &str, name: &str) -> Cause {
     let (code, create) = if kind == SECRET {
         (
             Code::SecretMissing,
@@ -67,7 +66,7 @@ fn missing(pod: &Document, user: &str, kind: &str, name: &str) -> Cause {
     fix(cause, pod, "Or correct the name")
 }
 
-fn missing_key(pod: &Document, user: &str, kind: &str, name: &str, key: &str) -> Cause {
+fn missing_key(pod: &Pod, user: &str, kind: &str, name: &str, key: &str) -> Cause {
     let code = if kind == SECRET {
         Code::SecretKeyMissing
     } else {
@@ -90,15 +89,16 @@ fn missing_key(pod: &Document, user: &str, kind: &str, name: &str, key: &str) ->
     )
 }
 
-pub(super) fn keys(config_map: &Document) -> Vec<&str> {
-    let all = entries(&config_map["data"]).chain(entries(&config_map["binaryData"]));
-    all.map(|(key, _)| key).collect()
+pub(super) fn keys(config_map: &ConfigMap) -> Vec<&str> {
+    let text = config_map.data.or_zero().keys();
+    let all = text.chain(config_map.binary_data.or_zero().keys());
+    all.map(String::as_str).collect()
 }
 
 /// The cause, if the node's message about a container's environment names a missing object or key.
 pub(super) async fn in_environment(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     user: &str,
     message: &str,
 ) -> Option<Cause> {
@@ -111,7 +111,7 @@ pub(super) async fn in_environment(
         return Some(cause);
     }
     let config_map = inquiry
-        .get(&Resource::CONFIG_MAP, pod.namespace(), name, Need::Detail)
+        .get::<ConfigMap>(pod.namespace(), name, Need::Detail)
         .await;
     let has = config_map
         .found()
@@ -125,53 +125,51 @@ fn not_found(message: &str) -> Option<(&'static str, &str)> {
     secret.or_else(|| Some((CONFIG_MAP, reason::NO_CONFIG_MAP.first(message)?)))
 }
 
-/// The ConfigMap or Secret sources of a volume, each with its object's name.
-pub(super) fn sources<'a>(volume: &'a Value, field: &'a str) -> Vec<(&'a str, &'a Value)> {
-    let projected = items(&volume["projected"]["sources"]).iter();
-    let all = projected.chain([volume]).map(|it| &it[field]);
-    all.filter(|source| !source.is_null() && source["optional"] != true)
-        .map(|source| {
-            (
-                source["secretName"]
-                    .as_str()
-                    .unwrap_or(text(&source["name"])),
-                source,
-            )
+/// The pod's volume of this name.
+pub(super) fn volume<'a>(pod: &'a Pod, name: &str) -> Option<&'a Volume> {
+    pod.volumes().iter().find(|volume| volume.name == name)
+}
+
+/// The ConfigMaps or Secrets that the pod's volumes require, each after the name of its volume.
+fn sources<'a>(pod: &'a Pod, kind: &str) -> Vec<(&'a str, Reference<'a>)> {
+    let all = pod.references().into_iter();
+    all.filter(|source| source.kind == kind && !source.is_optional)
+        .filter_map(|source| match source.usage {
+            Use::Files { volume, .. } => Some((volume, source)),
+            _ => None,
         })
         .collect()
 }
 
 /// What the pod's ConfigMap volumes lack now; `None` if one could not be read.
-async fn config_map_volumes(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<Vec<Cause>> {
+async fn config_map_volumes(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Option<Vec<Cause>> {
     let mut causes = Vec::new();
-    for volume in items(&pod["spec"]["volumes"]) {
-        let user = format!("volume {}", text(&volume["name"]));
-        for (name, source) in sources(volume, "configMap") {
-            match inquiry
-                .get(&Resource::CONFIG_MAP, pod.namespace(), name, Need::Detail)
-                .await
-            {
-                Lookup::Found(config_map) => {
-                    let has = keys(&config_map);
-                    let mut wanted = items(&source["items"]).iter().map(|it| text(&it["key"]));
-                    if let Some(key) = wanted.find(|key| !has.contains(key)) {
-                        let cause = missing_key(pod, &user, CONFIG_MAP, name, key);
-                        causes.push(cause.fact(format!("its keys: {}", some(&has))));
-                    }
+    for (volume, source) in sources(pod, CONFIG_MAP) {
+        let user = format!("volume {volume}");
+        let name = source.name;
+        match inquiry
+            .get::<ConfigMap>(pod.namespace(), name, Need::Detail)
+            .await
+        {
+            Lookup::Found(config_map) => {
+                let has = keys(&config_map);
+                if let Some(key) = source.keys().into_iter().find(|key| !has.contains(key)) {
+                    let cause = missing_key(pod, &user, CONFIG_MAP, name, key);
+                    causes.push(cause.fact(format!("its keys: {}", some(&has))));
                 }
-                Lookup::Missing => causes.push(missing(pod, &user, CONFIG_MAP, name)),
-                Lookup::NotChecked => return None,
             }
+            Lookup::Missing => causes.push(missing(pod, &user, CONFIG_MAP, name)),
+            Lookup::NotChecked => return None,
         }
     }
     Some(causes)
 }
 
 /// The cause, if a `FailedMount` Event names a missing object or key.
-fn in_mount(pod: &Document, event: &Event) -> Option<Cause> {
+fn in_mount(pod: &Pod, event: &Event) -> Option<Cause> {
     let [_, name] = reason::VOLUME_FAILED.find(&event.message)?;
     let user = format!("volume {name}");
-    let node = text(&pod["spec"]["nodeName"]);
+    let node = pod.node_name();
     let hidden = disk::hidden(Code::MountFailed, &event.message, node);
     if let Some(cause) = hidden.or_else(|| disk::oversize(&event.message, Severity::Problem)) {
         return Some(cause);
@@ -191,21 +189,18 @@ fn in_mount(pod: &Document, event: &Event) -> Option<Cause> {
     if let Some((kind, name)) = not_found(&event.message) {
         return Some(missing(pod, &user, kind, name));
     }
-    let (kind, field, [key]) = match reason::NO_SECRET_ITEM.find(&event.message) {
-        Some(key) => (SECRET, "secret", key),
-        None => (
-            CONFIG_MAP,
-            "configMap",
-            reason::NO_CONFIG_ITEM.find(&event.message)?,
-        ),
+    let (kind, [key]) = match reason::NO_SECRET_ITEM.find(&event.message) {
+        Some(key) => (SECRET, key),
+        None => (CONFIG_MAP, reason::NO_CONFIG_ITEM.find(&event.message)?),
     };
-    let mut all = sources(find(&pod["spec"]["volumes"], "name", name), field).into_iter();
-    let (name, _) = all.find(|(_, source)| !find(&source["items"], "key", key).is_null())?;
-    Some(missing_key(pod, &user, kind, name, key))
+    let mut all = sources(pod, kind).into_iter();
+    let (_, source) =
+        all.find(|(volume, source)| *volume == name && source.keys().contains(&key))?;
+    Some(missing_key(pod, &user, kind, source.name, key))
 }
 
 /// The cause, if a volume lacks a pod certificate or a trust bundle.
-fn in_certificates(pod: &Document, user: &str, message: &str) -> Option<Cause> {
+fn in_certificates(pod: &Pod, user: &str, message: &str) -> Option<Cause> {
     let problem = |what: &str| Cause::problem(Code::MountFailed, format!("{user} {what}"));
     let bundles = kubectl(&["get", "clustertrustbundles", "--show-labels"], "", &[]);
     if let Some([signer, _]) = reason::CERTIFICATE_PENDING.find(message) {
@@ -235,7 +230,7 @@ fn in_certificates(pod: &Document, user: &str, message: &str) -> Option<Cause> {
 }
 
 /// The cause of a `FailedCreatePodSandBox` Event.
-fn in_sandbox(pod: &Document, message: &str) -> Cause {
+fn in_sandbox(pod: &Pod, message: &str) -> Cause {
     let specific = super::networks::in_sandbox(pod, message)
         .or_else(|| super::sandbox::missing_handler(pod, message))
         .or_else(|| super::sandbox::chain(pod, message));
@@ -243,7 +238,7 @@ fn in_sandbox(pod: &Document, message: &str) -> Cause {
         return cause;
     }
     if !reason::INVALID_ANNOTATION.is_in(message) && !reason::INVALID_BANDWIDTH.is_in(message) {
-        let node = format!("node/{}", text(&pod["spec"]["nodeName"]));
+        let node = format!("node/{}", pod.node_name());
         let summary = "the node cannot create the pod's sandbox";
         return Cause::problem(Code::SandboxFailed, summary).step(
             "Check the node, also with `pintle status` on it",
@@ -253,7 +248,7 @@ fn in_sandbox(pod: &Document, message: &str) -> Cause {
     let summary = "a network annotation of the pod is invalid";
     let cause = Cause::problem(Code::SandboxFailed, summary);
     let change = "Correct the annotation";
-    if pod.meta.controller().is_some() {
+    if pod.controller().is_some() {
         fix(cause, pod, change)
     } else {
         cause.step(change, pod.kubectl("edit", &[]))
@@ -261,10 +256,9 @@ fn in_sandbox(pod: &Document, message: &str) -> Cause {
 }
 
 /// A pod on a node whose containers have not been created.
-pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
-    let statuses = containers(pod).map(|it| Container::of(pod, text(&it["name"])).status);
-    let refusal = statuses
-        .map(|status| text(&status["state"]["waiting"]["message"]))
+pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
+    let refusal = each_container(pod)
+        .map(|container| container.state().waiting.or_zero().message.or_zero())
         .find(|message| reason::UNSUPPORTED.is_in(message));
     if let Some(message) = refusal {
         let cause = Cause::problem(
@@ -282,8 +276,8 @@ pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<C
         return causes;
     }
     let events = inquiry.events(pod, Need::Verdict).await;
-    let has_sandbox = pod.condition("PodReadyToStartContainers")["status"] == "True";
-    let node = text(&pod["spec"]["nodeName"]);
+    let has_sandbox = pod.has_condition("PodReadyToStartContainers");
+    let node = pod.node_name();
     let attached = events
         .iter()
         .position(|it| it.reason == "SuccessfulAttachVolume");
@@ -328,7 +322,9 @@ pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<C
         };
         return vec![cause.fact(event.describe())];
     }
-    let scheduled = time(&pod.condition("PodScheduled")["lastTransitionTime"]);
+    let scheduled = pod
+        .condition("PodScheduled")
+        .and_then(ConditionFields::since);
     let age = inquiry.age(scheduled.or_else(|| pod.created()));
     let is_pull = |event: &&Event| matches!(event.reason.as_str(), "Pulling" | "Pulled");
     let pulling = events.iter().filter(is_pull).find(|event| {
@@ -342,7 +338,9 @@ pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<C
         let container = Container::of(pod, &retry.container);
         let current = events.iter().take_while(|it| it.age < CURRENT_EVENT);
         let mut failures = current.filter_map(|it| reason::PULL_FAILED.parse(&it.message));
-        if let Some([_, error]) = failures.find(|it| container.spec["image"] == it[0]) {
+        if let Some([_, error]) =
+            failures.find(|[image, _]| container.spec.image.or_zero() == *image)
+        {
             let cause =
                 super::container::pull(inquiry, pod, container, "ErrImagePull", error).await;
             return vec![cause.fact("the node is trying again")];

@@ -1,18 +1,23 @@
 //! Objects that another one names, and that must exist for it to have an effect.
 
-use std::collections::BTreeSet;
+use k8s_openapi::api::admissionregistration::v1::{
+    MutatingAdmissionPolicyBinding, ValidatingAdmissionPolicyBinding,
+};
+use k8s_openapi::api::core::v1::{PodSpec, ServiceAccount};
+use k8s_openapi::api::flowcontrol::v1::FlowSchema;
+use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use pintle_kube_types::references::{ContainerType, Reference, References, Use};
+use pintle_rest::{ApiError, Resource};
+use pintle_util::sort::Order as _;
 
-use pintle_kube_types::lookup::{items, text};
-use pintle_rest::Resource;
-use pintle_util::sort::CollectTree as _;
-use serde_json::Value;
-
-use super::document::Document;
+use super::document::Subject;
 use super::inquiry::{Inquiry, Need};
-use super::{Cause, Code, Link, references};
+use super::{Cause, Code, Link};
 
 /// The cause for an object that `field` of `user` names, and that does not exist.
-pub(super) fn missing(user: &Document, field: &str, link: Link) -> Cause {
+pub(super) fn missing(user: &dyn Subject, field: &str, link: Link) -> Cause {
     let code = match link.kind.as_str() {
         "ConfigMap" => Code::ConfigMapMissing,
         "Secret" => Code::SecretMissing,
@@ -38,7 +43,7 @@ pub(super) fn missing(user: &Document, field: &str, link: Link) -> Cause {
 /// The cause, if an object in the user's namespace, or a cluster-scoped one, does not exist. An empty name is none.
 pub(super) async fn check(
     inquiry: &mut Inquiry<'_>,
-    user: &Document,
+    user: &dyn Subject,
     field: &str,
     resource: &Resource,
     name: &str,
@@ -64,102 +69,138 @@ pub(super) async fn check(
     ))
 }
 
-/// The values at a path such as `spec.tls.secretName`, through any lists on it.
-pub(super) fn values<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
-    path.split('.').fold(vec![value], |parents, field| {
-        let children = parents.into_iter().flat_map(|it| match &it[field] {
-            Value::Array(list) => list.as_slice(),
-            Value::Null => &[],
-            child => std::slice::from_ref(child),
-        });
-        children.collect()
+/// The kinds whose absence is reported here. An Ingress's class and backends have checks of their own.
+static CHECKED: [Resource; 11] = [
+    Resource::SERVICE_ACCOUNT,
+    Resource::PRIORITY_CLASS,
+    Resource::RUNTIME_CLASS,
+    Resource::RESOURCE_CLAIM,
+    Resource::RESOURCE_CLAIM_TEMPLATE,
+    Resource::PERSISTENT_VOLUME_CLAIM,
+    Resource::CONFIG_MAP,
+    Resource::SECRET,
+    Resource::NODE,
+    Resource::PERSISTENT_VOLUME,
+    Resource::DEVICE_CLASS,
+];
+
+fn checked_resource(reference: &Reference<'_>) -> Option<&'static Resource> {
+    let mut all = CHECKED.iter();
+    all.find(|resource| resource.kind == reference.kind && resource.group == reference.group)
+}
+
+/// An object that a field names.
+#[derive(PartialEq)]
+struct Named {
+    field: String,
+    resource: Resource,
+    name: String,
+}
+
+/// The objects that an object of a built-in kind names.
+fn named(subject: &dyn Subject) -> Result<Vec<Named>, ApiError> {
+    let listed = |object: &dyn References| {
+        let all = object.references().into_iter();
+        // A ServiceAccount's list of mountable Secrets only permits their use.
+        all.filter(|reference| !matches!(reference.usage, Use::Mountable | Use::Backend))
+            .filter_map(|reference| {
+                Some(Named {
+                    field: reference.path(),
+                    resource: checked_resource(&reference)?.clone(),
+                    name: reference.name.to_owned(),
+                })
+            })
+            .collect()
+    };
+    let one = |field: &str, resource, name| {
+        let field = field.to_owned();
+        vec![Named {
+            field,
+            resource,
+            name,
+        }]
+    };
+    let object = subject.document()?.object;
+    Ok(match subject.kind() {
+        "Ingress" => listed(&object.decode::<Ingress>()?),
+        "ServiceAccount" => listed(&object.decode::<ServiceAccount>()?),
+        "VolumeAttachment" => listed(&object.decode::<VolumeAttachment>()?),
+        "ResourceClaim" => listed(&object.decode::<ResourceClaim>()?),
+        "ResourceClaimTemplate" => listed(&object.decode::<ResourceClaimTemplate>()?),
+        // These configure the API server, and no workload needs them, so the list of references lacks them.
+        "ValidatingAdmissionPolicyBinding" => {
+            let spec = object.decode::<ValidatingAdmissionPolicyBinding>()?.spec;
+            one(
+                "spec.policyName",
+                Resource::VALIDATING_POLICY,
+                spec.policy_name,
+            )
+        }
+        "MutatingAdmissionPolicyBinding" => {
+            let spec = object.decode::<MutatingAdmissionPolicyBinding>()?.spec;
+            let name = spec.and_then(|spec| spec.policy_name).unwrap_or_default();
+            one("spec.policyName", Resource::MUTATING_POLICY, name)
+        }
+        "FlowSchema" => {
+            let level = object
+                .decode::<FlowSchema>()?
+                .spec
+                .priority_level_configuration;
+            one(
+                "spec.priorityLevelConfiguration.name",
+                Resource::PRIORITY_LEVEL,
+                level.name,
+            )
+        }
+        _ => Vec::new(),
     })
 }
 
-/// A kind, a field of it that holds names, and the resource that they name.
-#[rustfmt::skip]
-static FIELDS: [(&str, &str, Resource); 11] = [
-    ("Ingress", "spec.tls.secretName", Resource::SECRET),
-    ("ServiceAccount", "imagePullSecrets.name", Resource::SECRET),
-    ("VolumeAttachment", "spec.nodeName", Resource::NODE),
-    ("VolumeAttachment", "spec.source.persistentVolumeName", Resource::PERSISTENT_VOLUME),
-    ("ValidatingAdmissionPolicyBinding", "spec.policyName", Resource::VALIDATING_POLICY),
-    ("MutatingAdmissionPolicyBinding", "spec.policyName", Resource::MUTATING_POLICY),
-    ("FlowSchema", "spec.priorityLevelConfiguration.name", Resource::PRIORITY_LEVEL),
-    ("ResourceClaim", "spec.devices.requests.exactly.deviceClassName", Resource::DEVICE_CLASS),
-    ("ResourceClaimTemplate", "spec.spec.devices.requests.exactly.deviceClassName", Resource::DEVICE_CLASS),
-    ("ResourceClaim", "spec.devices.requests.firstAvailable.deviceClassName", Resource::DEVICE_CLASS),
-    ("ResourceClaimTemplate", "spec.spec.devices.requests.firstAvailable.deviceClassName", Resource::DEVICE_CLASS),
-];
-
-/// What is missing of the objects that a built-in kind names in [`FIELDS`].
-pub(super) async fn of_object(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> {
+/// What is missing of the objects that a built-in kind names.
+pub(super) async fn of_object(inquiry: &mut Inquiry<'_>, object: &dyn Subject) -> Vec<Cause> {
+    let all = inquiry.decoded(object.kind(), object.name(), named(object), Need::Verdict);
+    let mut all = all.unwrap_or_default();
+    all.order_by_cached_key(|named| (named.field.clone(), named.name.clone()));
+    all.dedup();
     let mut causes = Vec::new();
-    for (kind, field, resource) in &FIELDS {
-        if *kind == object.kind() {
-            let names: BTreeSet<&str> = values(&object.json, field)
-                .into_iter()
-                .map(text)
-                .collect_tree();
-            for name in names {
-                causes.extend(check(inquiry, object, field, resource, name).await);
-            }
-        }
+    for named in &all {
+        causes.extend(check(inquiry, object, &named.field, &named.resource, &named.name).await);
     }
     causes
 }
 
 /// The objects without which a pod of this spec does not start.
-pub(super) fn named_by(spec: &Value) -> Vec<(Resource, &str)> {
-    let mut named = Vec::new();
-    for (field, resource) in [
-        ("serviceAccountName", Resource::SERVICE_ACCOUNT),
-        ("priorityClassName", Resource::PRIORITY_CLASS),
-        ("runtimeClassName", Resource::RUNTIME_CLASS),
-        ("resourceClaims.resourceClaimName", Resource::RESOURCE_CLAIM),
-        (
-            "resourceClaims.resourceClaimTemplateName",
-            Resource::RESOURCE_CLAIM_TEMPLATE,
-        ),
-        (
-            "volumes.persistentVolumeClaim.claimName",
-            Resource::PERSISTENT_VOLUME_CLAIM,
-        ),
-    ] {
-        named.extend(
-            values(spec, field)
-                .into_iter()
-                .map(|it| (resource.clone(), text(it))),
-        );
-    }
-    for (field, resource) in [
-        ("configMap", Resource::CONFIG_MAP),
-        ("secret", Resource::SECRET),
-    ] {
-        let sources = items(&spec["volumes"])
-            .iter()
-            .flat_map(|it| references::sources(it, field));
-        named.extend(sources.map(|(name, _)| (resource.clone(), name)));
-        for list in ["initContainers", "containers"] {
-            let mut sources = values(spec, &format!("{list}.envFrom.{field}Ref"));
-            sources.extend(values(spec, &format!("{list}.env.valueFrom.{field}KeyRef")));
-            sources.retain(|it| it["optional"] != true);
-            named.extend(
-                sources
-                    .into_iter()
-                    .map(|it| (resource.clone(), text(&it["name"]))),
-            );
+pub(super) fn named_by(spec: &PodSpec) -> Vec<(Resource, &str)> {
+    let is_needed = |reference: &Reference<'_>| match reference.usage {
+        _ if reference.is_optional => false,
+        // A replacement of the pod has no ephemeral containers.
+        Use::Variable { container, .. } | Use::Environment(container) => {
+            container.type_ != ContainerType::Ephemeral
         }
+        Use::Account
+        | Use::Class
+        | Use::Devices
+        | Use::Files { .. }
+        | Use::Storage(_)
+        | Use::NodeCredentials => true,
+        _ => false,
+    };
+    let needed = spec.references().into_iter().filter(is_needed);
+    let mut named = Vec::new();
+    for reference in needed {
+        let object =
+            checked_resource(&reference).map(|resource| (resource.clone(), reference.name));
+        // Several fields can name one object.
+        named.extend(object.filter(|object| !named.contains(object)));
     }
-    named.retain(|(_, name)| !name.is_empty());
     named
 }
 
 /// What is missing for a pod of this spec to start, when no such pod exists to report it.
 pub(super) async fn of_template(
     inquiry: &mut Inquiry<'_>,
-    owner: &Document,
-    spec: &Value,
+    owner: &dyn Subject,
+    spec: &PodSpec,
 ) -> Vec<Cause> {
     let mut causes = Vec::new();
     for (resource, name) in named_by(spec) {

@@ -1,48 +1,55 @@
 //! Why the API refuses the objects that a controller creates.
 
-use pintle_kube_types::lookup::{entries, items, text};
-use pintle_kube_types::resource_list;
-use pintle_reason as reason;
-use pintle_rest::Resource;
+use std::collections::BTreeMap;
 
-use super::document::{Document, find, plain};
+use k8s_openapi::api::admissionregistration::v1::{
+    MutatingWebhookConfiguration, ValidatingWebhookConfiguration, WebhookClientConfig,
+};
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::core::v1::{LimitRange, ReplicationController, ResourceQuota};
+use k8s_openapi::apimachinery::pkg::api::resource;
+use pintle_kube_types::Quantity;
+use pintle_kube_types::access::Conditions;
+use pintle_kube_types::access::prelude::*;
+use pintle_reason as reason;
+use pintle_rest::ApiError;
+
+use super::document::Subject;
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::references::CURRENT_EVENT;
 use super::rollout::Surge;
 use super::words::kubectl;
-use super::workload::fix_template;
+use super::workload::{fix_template, template};
 use super::{Cause, Code, Link, Severity, under};
 
-const LIMIT_RANGE: Resource = Resource::new("", "v1", "limitranges", "LimitRange", true);
-const ADMISSION: &str = "admissionregistration.k8s.io";
-const WEBHOOKS: [Resource; 2] = [
-    Resource::new(
-        ADMISSION,
-        "v1",
-        "validatingwebhookconfigurations",
-        "ValidatingWebhookConfiguration",
-        false,
-    ),
-    Resource::new(
-        ADMISSION,
-        "v1",
-        "mutatingwebhookconfigurations",
-        "MutatingWebhookConfiguration",
-        false,
-    ),
-];
+/// The message of the condition in which a ReplicaSet or a ReplicationController reports that it cannot create pods.
+fn failed_create(workload: &dyn Subject) -> Result<Option<String>, ApiError> {
+    fn message(set: &impl Conditions) -> Option<String> {
+        let failure = set.true_condition("ReplicaFailure")?;
+        (failure.reason() == "FailedCreate").then(|| failure.message().to_owned())
+    }
+    let object = workload.document()?.object;
+    Ok(match workload.kind() {
+        "ReplicaSet" => message(&object.decode::<ReplicaSet>()?),
+        _ => message(&object.decode::<ReplicationController>()?),
+    })
+}
 
 /// Why a workload that is short of pods (a CronJob: of Jobs) cannot create them; empty if it is not known to fail.
-pub(super) async fn of_workload(inquiry: &mut Inquiry<'_>, workload: &Document) -> Vec<Cause> {
-    let condition = workload.condition("ReplicaFailure");
-    let has_condition = matches!(workload.kind(), "ReplicaSet" | "ReplicationController");
-    if has_condition && (condition["status"] != "True" || condition["reason"] != "FailedCreate") {
-        return Vec::new();
-    }
-    let need = if has_condition {
-        Need::Detail
+pub(super) async fn of_workload(inquiry: &mut Inquiry<'_>, workload: &dyn Subject) -> Vec<Cause> {
+    let (reported, need) = if matches!(workload.kind(), "ReplicaSet" | "ReplicationController") {
+        let message = inquiry.decoded(
+            workload.kind(),
+            workload.name(),
+            failed_create(workload),
+            Need::Verdict,
+        );
+        let Some(message) = message.flatten() else {
+            return Vec::new();
+        };
+        (message, Need::Detail)
     } else {
-        Need::Verdict
+        (String::new(), Need::Verdict)
     };
     let events = inquiry.events(workload, need).await;
     let is_attempt =
@@ -53,7 +60,7 @@ pub(super) async fn of_workload(inquiry: &mut Inquiry<'_>, workload: &Document) 
         .find(is_attempt)
         .filter(|it| it.is_warning && it.age < 2 * CURRENT_EVENT);
     // The condition keeps the message of the first failure.
-    let message = failure.map_or(text(&condition["message"]), |event| &event.message);
+    let message = failure.map_or(&reported, |event| &event.message);
     if message.is_empty() {
         return Vec::new();
     }
@@ -68,7 +75,7 @@ pub(super) async fn of_workload(inquiry: &mut Inquiry<'_>, workload: &Document) 
 /// The causes in the API's message. `what` names the objects that `owner` tries to create.
 pub(super) async fn explain(
     inquiry: &mut Inquiry<'_>,
-    owner: &Document,
+    owner: &dyn Subject,
     what: &str,
     message: &str,
 ) -> Vec<Cause> {
@@ -84,9 +91,11 @@ pub(super) async fn explain(
     let cause =
         if let Some(name) = reason::WEBHOOK_DENIED.first(message) {
             let mut cause = refused(Code::WebhookDenied, &format!("webhook {name}"));
-            cause
-                .chain
-                .extend(configuration(inquiry, name).await.map(|it| it.link()));
+            cause.chain.extend(
+                webhook(inquiry, name)
+                    .await
+                    .map(|found| found.configuration.link()),
+            );
             fix_template(cause, owner, "Change the template as the webhook asks")
         } else if let Some(name) = reason::WEBHOOK_FAILED.first(message) {
             return unreachable(inquiry, name, what, why).await;
@@ -143,30 +152,36 @@ pub(super) async fn explain(
 }
 
 /// The fact and the remedy, if a LimitRange gives a container of the template a limit below its request.
-async fn low_default(inquiry: &mut Inquiry<'_>, owner: &Document) -> Option<(String, String)> {
-    let spec = &owner["spec"]["template"]["spec"];
+async fn low_default(inquiry: &mut Inquiry<'_>, owner: &dyn Subject) -> Option<(String, String)> {
+    // A CronJob creates Jobs, to which no LimitRange applies.
+    if owner.kind() == "CronJob" {
+        return None;
+    }
+    let spec = template(inquiry, owner)?.spec?;
     let mut unlimited = Vec::new();
-    for container in ["initContainers", "containers"]
-        .iter()
-        .flat_map(|list| items(&spec[list]))
-    {
-        let mut requests = resource_list::parse(&container["resources"]["requests"]);
-        requests.retain(|name, _| container["resources"]["limits"][name].is_null());
-        unlimited.extend(
-            requests
-                .into_iter()
-                .map(|request| (text(&container["name"]), request)),
-        );
+    for container in spec.all_containers() {
+        let resources = container.resources.or_zero();
+        let requests = resources.requests.or_zero();
+        for name in requests.keys() {
+            if !resources.limits.or_zero().contains_key(name) {
+                unlimited
+                    .extend(amount(requests, name).map(|request| (&container.name, name, request)));
+            }
+        }
     }
     unlimited.first()?;
     for range in inquiry
-        .all(&LIMIT_RANGE, owner.namespace(), Need::Detail)
+        .all::<LimitRange>(owner.namespace(), Need::Detail)
         .await?
     {
-        let defaults =
-            resource_list::parse(&find(&range["spec"]["limits"], "type", "Container")["default"]);
-        for (container, (name, request)) in &unlimited {
-            if let Some(limit) = defaults.get(name).filter(|limit| *limit < request) {
+        let mut items = range.spec.or_zero().limits.iter();
+        let Some(item) = items.find(|item| item.type_ == "Container") else {
+            continue;
+        };
+        for (container, name, request) in &unlimited {
+            if let Some(limit) =
+                amount(item.default.or_zero(), name).filter(|limit| limit < request)
+            {
                 let range = range.name();
                 return Some((
                     format!(
@@ -180,6 +195,11 @@ async fn low_default(inquiry: &mut Inquiry<'_>, owner: &Document) -> Option<(Str
         }
     }
     None
+}
+
+/// A resource's amount in a list.
+fn amount(list: &BTreeMap<String, resource::Quantity>, name: &str) -> Option<Quantity> {
+    list.get(name)?.0.parse().ok()
 }
 
 /// The kind and name of the admission policy that denied a request.
@@ -201,7 +221,7 @@ pub(super) fn quota_name(message: &str) -> Option<&str> {
 /// `amounts` are the lists of the refusal: requested, used and limited.
 async fn quota(
     inquiry: &mut Inquiry<'_>,
-    owner: &Document,
+    owner: &dyn Subject,
     name: &str,
     amounts: [&str; 3],
     cause: Cause,
@@ -215,22 +235,20 @@ async fn quota(
         .filter_map(|it| it.split_once('='))
         .collect();
     let fits_now = match inquiry
-        .get(&Resource::RESOURCE_QUOTA, namespace, name, Need::Detail)
+        .get::<ResourceQuota>(namespace, name, Need::Detail)
         .await
     {
-        Lookup::Found(quota)
-            if quota["metadata"]["labels"][pintle_kube_types::foreign::IMPORT_ID].is_string() =>
-        {
+        Lookup::Found(quota) if quota.label(pintle_kube_types::foreign::IMPORT_ID).is_some() => {
             return super::foreign::stopped_by_import(cause);
         }
         Lookup::Found(quota) => {
-            let hard = resource_list::parse(&quota["spec"]["hard"]);
-            let used = resource_list::parse(&quota["status"]["used"]);
+            let hard = quota.spec.or_zero().hard.or_zero();
+            let used = quota.status.or_zero().used.or_zero();
             !requested.is_empty()
-                && requested.iter().all(|(resource, amount)| {
-                    let used = used.get(*resource).copied().unwrap_or_default();
-                    let fits = |hard| amount.parse().is_ok_and(|amount| used.add(&amount) <= hard);
-                    hard.get(*resource).copied().is_none_or(fits)
+                && requested.iter().all(|(resource, more)| {
+                    let used = amount(used, resource).unwrap_or_default();
+                    let fits = |hard| more.parse().is_ok_and(|more| used.add(&more) <= hard);
+                    amount(hard, resource).is_none_or(fits)
                 })
         }
         Lookup::Missing => true,
@@ -252,44 +270,54 @@ async fn quota(
 
 /// The resources of a namespace's quotas that are used up.
 pub(super) async fn exhausted_quotas(inquiry: &mut Inquiry<'_>, namespace: &str) -> Vec<String> {
-    let quotas = inquiry
-        .all(&Resource::RESOURCE_QUOTA, namespace, Need::Detail)
-        .await;
+    let quotas = inquiry.all::<ResourceQuota>(namespace, Need::Detail).await;
     quotas.iter().flatten().flat_map(used_up).collect()
 }
 
 /// A line for each resource of the quota that is used up.
-pub(super) fn used_up(quota: &Document) -> Vec<String> {
-    let used = resource_list::parse(&quota["status"]["used"]);
-    let hard = resource_list::parse(&quota["spec"]["hard"]);
-    let full =
-        entries(&quota["spec"]["hard"]).filter(|(name, _)| used.get(*name) >= hard.get(*name));
+pub(super) fn used_up(quota: &ResourceQuota) -> Vec<String> {
+    let used = quota.status.or_zero().used.or_zero();
+    let hard = quota.spec.or_zero().hard.or_zero();
+    let full = hard
+        .iter()
+        .filter(|(name, _)| amount(used, name) >= amount(hard, name));
     full.map(|(name, limit)| {
         format!(
             "ResourceQuota {} is used up: {name}={}",
             quota.name(),
-            plain(limit)
+            limit.0
         )
     })
     .collect()
 }
 
-/// The configuration that has a webhook of this name.
-async fn configuration(inquiry: &mut Inquiry<'_>, webhook: &str) -> Option<Document> {
-    for resource in &WEBHOOKS {
-        let all = inquiry
-            .all(resource, "", Need::Detail)
-            .await
-            .unwrap_or_default();
-        let has_it = |it: &Document| {
-            items(&it["webhooks"])
-                .iter()
-                .any(|it| it["name"] == webhook)
+/// A validating or mutating webhook.
+struct Webhook {
+    configuration: Box<dyn Subject + Send>,
+    client: WebhookClientConfig,
+}
+
+/// The first webhook of this name.
+async fn webhook(inquiry: &mut Inquiry<'_>, name: &str) -> Option<Webhook> {
+    macro_rules! search {
+        ($kind:ty) => {
+            for configuration in inquiry
+                .all::<$kind>("", Need::Detail)
+                .await
+                .unwrap_or_default()
+            {
+                let mut webhooks = configuration.webhooks.or_zero().iter();
+                if let Some(webhook) = webhooks.find(|webhook| webhook.name == name) {
+                    return Some(Webhook {
+                        client: webhook.client_config.clone(),
+                        configuration: Box::new(configuration),
+                    });
+                }
+            }
         };
-        if let Some(configuration) = all.into_iter().find(has_it) {
-            return Some(configuration);
-        }
     }
+    search!(ValidatingWebhookConfiguration);
+    search!(MutatingWebhookConfiguration);
     None
 }
 
@@ -298,7 +326,11 @@ async fn unreachable(inquiry: &mut Inquiry<'_>, name: &str, what: &str, why: &st
     let cause = Cause::problem(Code::WebhookUnreachable, summary)
         .fact(why)
         .advise("Repair the webhook's server");
-    let Some(configuration) = configuration(inquiry, name).await else {
+    let Some(Webhook {
+        configuration,
+        client,
+    }) = webhook(inquiry, name).await
+    else {
         return vec![cause];
     };
     let command = configuration.kubectl("delete", &[]);
@@ -307,10 +339,10 @@ async fn unreachable(inquiry: &mut Inquiry<'_>, name: &str, what: &str, why: &st
             .step("Only if it is permanently gone, remove its checks", command)
             .requires("the webhook is gone for good"),
     ];
-    let service = &find(&configuration["webhooks"], "name", name)["clientConfig"]["service"];
-    if !service.is_null() {
-        let (namespace, name) = (text(&service["namespace"]), text(&service["name"]));
-        causes.extend(super::service::backend(inquiry, namespace, name, Need::Detail).await);
+    if let Some(service) = &client.service {
+        causes.extend(
+            super::service::backend(inquiry, &service.namespace, &service.name, Need::Detail).await,
+        );
         causes.retain(|cause| cause.severity != Severity::Note);
     }
     under(&configuration.link(), causes)

@@ -1,17 +1,18 @@
 //! What a running pod still has, and its replacement would lack: a claim, a ConfigMap, a Secret or a ServiceAccount.
 
-use pintle_kube_types::lookup::text;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_rest::Resource;
 
-use super::document::Document;
+use super::document::Subject as _;
 use super::inquiry::{Inquiry, Need};
 use super::storage::{claim_names, release};
 use super::words::kubectl;
 use super::{Cause, Code, Link, Severity, referent};
 
 /// The pod's claims that only their running pods keep from being deleted.
-pub(super) async fn deleted_claims(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
-    let (names, resource) = (claim_names(pod), Resource::PERSISTENT_VOLUME_CLAIM);
+pub(super) async fn deleted_claims(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
+    let names = claim_names(pod);
     // A survey reports the claim itself.
     if names.is_empty() || inquiry.is_survey() {
         return Vec::new();
@@ -21,7 +22,7 @@ pub(super) async fn deleted_claims(inquiry: &mut Inquiry<'_>, pod: &Document) ->
             && names.iter().any(|(name, _)| *name == claim.meta.name)
     };
     let claims = inquiry
-        .select(&resource, pod.namespace(), Need::Detail, &is_deleted)
+        .select::<PersistentVolumeClaim>(pod.namespace(), Need::Detail, &is_deleted)
         .await;
     let mut causes = Vec::new();
     for claim in claims.unwrap_or_default() {
@@ -38,18 +39,24 @@ pub(super) async fn deleted_claims(inquiry: &mut Inquiry<'_>, pod: &Document) ->
 /// Adds what happens to the data of a claim that is being deleted, and the steps that keep it.
 pub(super) async fn keep_data(
     inquiry: &mut Inquiry<'_>,
-    claim: &Document,
+    claim: &PersistentVolumeClaim,
     mut cause: Cause,
 ) -> Cause {
-    let name = text(&claim["spec"]["volumeName"]);
+    let name = claim.spec.or_zero().volume_name.or_zero();
     if name.is_empty() {
         return cause;
     }
     let volume = inquiry
-        .get(&Resource::PERSISTENT_VOLUME, "", name, Need::Detail)
+        .get::<PersistentVolume>("", name, Need::Detail)
         .await;
-    let is_retained =
-        (volume.found()).map(|volume| volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain");
+    let is_retained = (volume.found()).map(|volume| {
+        volume
+            .spec
+            .or_zero()
+            .persistent_volume_reclaim_policy
+            .or_zero()
+            == "Retain"
+    });
     cause = cause.fact(match is_retained {
         Some(true) => format!("volume {name} is retained, so its data outlasts the claim"),
         Some(false) => format!("volume {name} and its data are deleted with the claim"),
@@ -77,12 +84,12 @@ pub(super) async fn keep_data(
 }
 
 /// The objects that a ready pod has started with, and that no longer exist.
-pub(super) async fn deleted_settings(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
-    if pod.condition("Ready")["status"] != "True" {
+pub(super) async fn deleted_settings(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
+    if !pod.is_ready() {
         return Vec::new();
     }
     let mut causes = Vec::new();
-    for (resource, name) in referent::named_by(&pod["spec"]) {
+    for (resource, name) in referent::named_by(pod.spec.or_zero()) {
         // A survey has no list of Secrets, and would need a request for each.
         let is_checked = [Resource::CONFIG_MAP, Resource::SERVICE_ACCOUNT].contains(&resource)
             || (resource == Resource::SECRET && !inquiry.is_survey());

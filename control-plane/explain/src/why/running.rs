@@ -2,11 +2,11 @@
 //!
 //! All are notes, because only the application knows whether they matter.
 
-use pintle_kube_types::access::Meta as _;
-use pintle_kube_types::lookup::{items, text};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_rest::{Object, Resource};
 
-use super::document::{Document, time};
+use super::document::Subject as _;
 use super::inquiry::{Inquiry, Need};
 use super::pod::{demote, fix};
 use super::symptom::Container;
@@ -26,18 +26,16 @@ const MAX_LOGS: usize = 3;
 
 /// The causes in the oldest of these pods that runs. Their chains start with it.
 pub(super) async fn of_oldest(inquiry: &mut Inquiry<'_>, pods: &[&Object]) -> Vec<Cause> {
-    let all = pods
-        .iter()
-        .filter_map(|it| inquiry.decode(&Resource::POD, it));
-    let Some(oldest) = all.filter(runs).min_by_key(Document::created) else {
+    let all = pods.iter().filter_map(|it| inquiry.decode::<Pod>(it));
+    let Some(oldest) = all.filter(runs).min_by_key(Pod::created) else {
         return Vec::new();
     };
     let mut causes = under(&oldest.link(), Box::pin(check(inquiry, &oldest)).await);
     // Each pod of a StatefulSet has its own claims.
-    let is_stateful = (oldest.meta.controller()).is_some_and(|owner| owner.kind == "StatefulSet");
+    let is_stateful = (oldest.controller()).is_some_and(|owner| owner.kind == "StatefulSet");
     if is_stateful && !inquiry.is_survey() {
-        for object in pods.iter().filter(|pod| pod.meta.uid != oldest.meta.uid) {
-            if let Some(pod) = inquiry.decode(&Resource::POD, object).filter(runs) {
+        for object in pods.iter().filter(|pod| pod.uid() != oldest.uid()) {
+            if let Some(pod) = inquiry.decode::<Pod>(object).filter(runs) {
                 causes.extend(under(
                     &pod.link(),
                     restart::deleted_claims(inquiry, &pod).await,
@@ -48,11 +46,11 @@ pub(super) async fn of_oldest(inquiry: &mut Inquiry<'_>, pods: &[&Object]) -> Ve
     causes
 }
 
-fn runs(pod: &Document) -> bool {
-    pod["status"]["phase"] == "Running" && !pod.is_deleted()
+fn runs(pod: &Pod) -> bool {
+    pod.phase() == "Running" && !pod.is_deleting()
 }
 
-pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
+pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
     if !runs(pod) || inquiry.is_brief {
         return Vec::new();
     }
@@ -67,7 +65,7 @@ pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Caus
     causes.extend(topology::of_running(inquiry, pod).await);
     if inquiry.may_inspect() {
         let logs = recent_logs(inquiry, pod).await;
-        let node = text(&pod["spec"]["nodeName"]);
+        let node = pod.node_name();
         if inquiry.is_silent(node) {
             causes.extend(lost_node(inquiry, node).await);
             return causes;
@@ -81,7 +79,7 @@ pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Caus
         });
         demote(&mut found);
         causes.extend(found);
-        for (container, log) in logs.iter().filter(|it| it.0.status["ready"] == true) {
+        for (container, log) in logs.iter().filter(|(container, _)| container.status.ready) {
             causes.extend(hints::of_running(pod, *container, log));
         }
     }
@@ -90,11 +88,7 @@ pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Caus
 
 /// A pod keeps its last status for as long as its Node does.
 async fn lost_node(inquiry: &mut Inquiry<'_>, name: &str) -> Vec<Cause> {
-    let Some(node) = inquiry
-        .get(&Resource::NODE, "", name, Need::Detail)
-        .await
-        .found()
-    else {
+    let Some(node) = inquiry.get::<Node>("", name, Need::Detail).await.found() else {
         return Vec::new();
     };
     let mut causes = inquiry.follow(&node).await;
@@ -104,11 +98,11 @@ async fn lost_node(inquiry: &mut Inquiry<'_>, name: &str) -> Vec<Cause> {
 
 async fn recent_logs<'a>(
     inquiry: &mut Inquiry<'_>,
-    pod: &'a Document,
+    pod: &'a Pod,
 ) -> Vec<(Container<'a>, Vec<String>)> {
     let mut logs = Vec::new();
-    for spec in items(&pod["spec"]["containers"]).iter().take(MAX_LOGS) {
-        let container = Container::of(pod, text(&spec["name"]));
+    for spec in pod.app_containers().iter().take(MAX_LOGS) {
+        let container = Container::of(pod, &spec.name);
         let mut path = Resource::POD
             .object(pod.namespace(), pod.name())
             .join("log");
@@ -141,21 +135,19 @@ async fn recent_logs<'a>(
 }
 
 /// A pod that should complete, and in which a container goes on after another has finished.
-async fn lingering(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<Cause> {
-    let all = items(&pod["spec"]["containers"])
+async fn lingering(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Option<Cause> {
+    let all = pod
+        .app_containers()
         .iter()
-        .map(|it| Container::of(pod, text(&it["name"])));
+        .map(|spec| Container::of(pod, &spec.name));
     let (running, ended): (Vec<_>, Vec<_>) = all.partition(|it| it.is_running());
-    let is_done = |it: &Container| {
-        it.status["state"]["terminated"]["exitCode"] == 0 && !it.must_keep_running(pod)
-    };
-    if running.is_empty() || !ended.iter().all(is_done) {
+    if running.is_empty() || !ended.iter().all(|container| container.is_done(pod)) {
         return None;
     }
     let idle = inquiry.age(Some(
         ended
             .iter()
-            .filter_map(|it| time(&it.last_exit()["finishedAt"]))
+            .filter_map(|container| container.last_finished())
             .max()?,
     ));
     if idle < LINGERS {

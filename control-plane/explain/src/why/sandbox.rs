@@ -1,17 +1,17 @@
 //! A pod whose node lacks its runtime handler, or whose chained CNI plugins fail.
 
-use pintle_kube_types::lookup::text;
+use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::node_features::is_sandbox_handler;
 use pintle_reason as reason;
 
-use super::document::Document;
 use super::pod::fix;
 use super::{Cause, Code};
 
 /// The cause, if a node's message names a handler.
-pub(super) fn missing_handler(pod: &Document, message: &str) -> Option<Cause> {
+pub(super) fn missing_handler(pod: &Pod, message: &str) -> Option<Cause> {
     let [handler] = reason::NO_HANDLER.find(message)?;
-    let node = text(&pod["spec"]["nodeName"]);
+    let node = pod.node_name();
     let summary = format!("node {node} has no runtime handler {handler}");
     let cause = Cause::problem(Code::SandboxFailed, summary);
     if is_sandbox_handler(handler) {
@@ -33,9 +33,9 @@ pub(super) fn missing_handler(pod: &Document, message: &str) -> Option<Cause> {
 }
 
 /// The cause, if a node's message is about its `cniChain`.
-pub(super) fn chain(pod: &Document, message: &str) -> Option<Cause> {
+pub(super) fn chain(pod: &Pod, message: &str) -> Option<Cause> {
     reason::CHAIN_FAILED.find(message)?;
-    let node = text(&pod["spec"]["nodeName"]);
+    let node = pod.node_name();
     let summary = format!("the chained CNI plugins of node {node} did not accept the pod");
     Some(
         Cause::problem(Code::SandboxFailed, summary)

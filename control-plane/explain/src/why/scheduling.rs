@@ -1,13 +1,20 @@
 //! Pods without a node: gates, claims, gangs, queues and the scheduler's filters.
 
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use pintle_kube_types::access::Meta as _;
-use pintle_kube_types::lookup::{items, text};
-use pintle_kube_types::scheduling::{GROUP, QUEUE_LABEL, SCHEDULED, VERSION};
+
+use pintle_kube_types::access::ConditionFields;
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::scheduling::{GROUP, QUEUE_LABEL, SCHEDULED, VERSION, group_name};
 use pintle_reason as reason;
 use pintle_rest::Resource;
+use serde::Deserialize;
+use serde_json::Value;
 
-use super::document::{Document, describe, number, pairs};
+use super::document::{Document, Subject as _, describe};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::fix;
 use super::words::{Command, count, duration, kubectl, some};
@@ -15,9 +22,6 @@ use super::{
     Cause, Code, Finding, Link, Severity, devices, filters, has_problem, refusal, storage, under,
 };
 
-/// Servers before 0.6 have only this version. The fields that are read here are the same in both.
-const OLDER_POD_GROUP: Resource = pod_groups("v1alpha2");
-const POD_GROUP: Resource = pod_groups("v1beta1");
 const QUEUE: Resource = Resource::new(GROUP, VERSION, "queues", "Queue", false);
 
 /// Seconds after which a scheduler that has not reported on a pod counts as absent.
@@ -25,14 +29,42 @@ const SCHEDULER_TIMEOUT: i64 = 30;
 /// Seconds that a controller may take to remove scheduling gates, or to create all pods of a gang.
 const CONTROLLER_TIMEOUT: i64 = 30;
 
-const fn pod_groups(version: &'static str) -> Resource {
-    Resource::new("scheduling.k8s.io", version, "podgroups", "PodGroup", true)
+/// The fields of a Queue that are read here.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Queue {
+    spec: QueueSpec,
+    status: QueueStatus,
 }
 
-pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
-    let gates = items(&pod["spec"]["schedulingGates"]);
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct QueueSpec {
+    state: String,
+    capability: Amounts,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct QueueStatus {
+    running: i64,
+    pending: i64,
+    allocated: Amounts,
+}
+
+/// Each amount is a string or a number.
+type Amounts = BTreeMap<String, Value>;
+
+/// What the scheduler has reported on a pod; empty if it has not.
+pub(super) fn message(pod: &Pod) -> &str {
+    pod.condition("PodScheduled")
+        .map_or_default(ConditionFields::message)
+}
+
+pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
+    let gates = pod.spec.or_zero().scheduling_gates.or_zero();
     if !gates.is_empty() {
-        let gates = some(gates.iter().map(|gate| text(&gate["name"])));
+        let gates = some(gates.iter().map(|gate| &gate.name));
         let patch = ["--type=merge", "-p", r#"{"spec":{"schedulingGates":null}}"#];
         let cause = Cause::new(
             Code::SchedulingGated,
@@ -46,20 +78,20 @@ pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Document) -> Ve
     }
     let mut claims = storage::of_pod(inquiry, pod).await;
     claims.extend(devices::of_pod(inquiry, pod).await);
-    let message = text(&pod.condition("PodScheduled")["message"]);
+    let message = message(pod);
     let is_about_claims =
         message.is_empty() || message.to_lowercase().contains("persistentvolumeclaim");
     if has_problem(&claims) || (!claims.is_empty() && is_about_claims) {
         return claims;
     }
-    let nominated = text(&pod["status"]["nominatedNodeName"]);
+    let nominated = pod.status.or_zero().nominated_node_name.or_zero();
     if !nominated.is_empty() {
         let summary = "the pod waits for the pods that it has preempted to terminate";
         let cause =
             Cause::progressing(Code::Unschedulable, summary).at(Link::new("Node", "", nominated));
         return vec![cause.fact(message)];
     }
-    if let Some(name) = pod["spec"]["schedulingGroup"]["podGroupName"].as_str()
+    if let Some(name) = group_name(pod)
         && let Some(causes) = in_group(inquiry, pod, name, message).await
     {
         return causes;
@@ -67,17 +99,15 @@ pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Document) -> Ve
     if let Some(cause) = in_queue(inquiry, message).await {
         return vec![cause];
     }
-    if pod.condition("PodScheduled")["reason"] == "Unschedulable" {
+    let reason = pod.condition("PodScheduled").map(ConditionFields::reason);
+    if reason == Some("Unschedulable") {
         let cause = Cause::problem(Code::Unschedulable, "no node fits the pod");
         return vec![filters::explain(inquiry, pod, message, cause).await];
     }
-    let scheduler = pod["spec"]["schedulerName"]
-        .as_str()
-        .unwrap_or("default-scheduler");
+    let scheduler = pod.spec.or_zero().scheduler_name.as_deref();
+    let scheduler = scheduler.unwrap_or("default-scheduler");
     let age = inquiry.age(pod.created());
-    let cause = if age <= SCHEDULER_TIMEOUT
-        || pod.condition("PodScheduled")["reason"] == "SchedulingGated"
-    {
+    let cause = if age <= SCHEDULER_TIMEOUT || reason == Some("SchedulingGated") {
         Cause::progressing(
             Code::NotScheduled,
             format!("the pod waits for scheduler {scheduler}"),
@@ -107,19 +137,15 @@ pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Document) -> Ve
 /// What a pod's gang waits for; `None` if the pod waits on its own.
 async fn in_group(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     name: &str,
     message: &str,
 ) -> Option<Vec<Cause>> {
-    let link = Link::new(&POD_GROUP.kind, pod.namespace(), name);
-    let mut lookup = Lookup::Missing;
-    for resource in [&POD_GROUP, &OLDER_POD_GROUP] {
-        if matches!(lookup, Lookup::Missing) {
-            let namespace = pod.namespace();
-            lookup = inquiry.get(resource, namespace, name, Need::Detail).await;
-        }
-    }
-    let cause = match lookup {
+    let link = Link::new("PodGroup", pod.namespace(), name);
+    let cause = match inquiry
+        .get::<PodGroup>(pod.namespace(), name, Need::Detail)
+        .await
+    {
         Lookup::Found(group) => {
             let refused = refused_members(inquiry, &group, Some(pod)).await;
             if !refused.is_empty() {
@@ -151,17 +177,17 @@ async fn in_group(
 /// Why the API refuses the missing pods of an incomplete gang; empty if it is not known to.
 async fn refused_members(
     inquiry: &mut Inquiry<'_>,
-    group: &Document,
-    member: Option<&Document>,
+    group: &PodGroup,
+    member: Option<&Pod>,
 ) -> Vec<Cause> {
     // The scheduler does not report on a group of which it has seen no member.
     let condition = group.condition(SCHEDULED);
-    if !condition.is_null() && condition["reason"] != "WaitingForPods" {
+    if condition.is_some_and(|condition| condition.reason != "WaitingForPods") {
         return Vec::new();
     }
     let namespace = group.namespace();
     let mut owner = member
-        .and_then(|it| it.meta.controller())
+        .and_then(Pod::controller)
         .or(owning_job(group))
         .cloned();
     if owner.is_none() && member.is_none() {
@@ -172,53 +198,47 @@ async fn refused_members(
             .unwrap_or_default();
         owner = pods
             .iter()
-            .filter_map(|it| inquiry.decode(&Resource::POD, it))
-            .filter(|it| it["spec"]["schedulingGroup"]["podGroupName"] == group.name())
-            .find_map(|it| it.meta.controller().cloned());
+            .filter_map(|it| inquiry.decode::<Pod>(it))
+            .filter(|pod| group_name(pod) == Some(group.name()))
+            .find_map(|pod| pod.controller().cloned());
     }
     if let Some(owner) = owner
         && let Some(resource) = super::generic::OWNED
             .into_iter()
             .find(|it| it.kind == owner.kind)
         && let Lookup::Found(workload) = inquiry
-            .get(&resource, namespace, &owner.name, Need::Detail)
+            .get_any(&resource, namespace, &owner.name, Need::Detail)
             .await
-        && workload.meta.uid == owner.uid
+        && workload.uid() == owner.uid
     {
         return under(
             &workload.link(),
-            refusal::of_workload(inquiry, &workload).await,
+            refusal::of_workload(inquiry, &*workload).await,
         );
     }
     Vec::new()
 }
 
-fn owning_job(group: &Document) -> Option<&OwnerReference> {
-    group
-        .meta
-        .owner_references
-        .iter()
-        .find(|it| it.kind == "Job")
+fn owning_job(group: &PodGroup) -> Option<&OwnerReference> {
+    group.owners().iter().find(|it| it.kind == "Job")
 }
 
 /// What a PodGroup waits for; `None` if it does not wait.
 async fn waiting(
     inquiry: &mut Inquiry<'_>,
-    group: &Document,
-    member: Option<&Document>,
+    group: &PodGroup,
+    member: Option<&Pod>,
 ) -> Option<Cause> {
-    let condition = group.condition(SCHEDULED);
-    if condition["status"] != "False" {
-        return None;
-    }
-    let (name, message) = (group.name(), text(&condition["message"]));
+    let condition = group
+        .condition(SCHEDULED)
+        .filter(|condition| condition.is_false())?;
+    let name = group.name();
+    let message = condition.message();
     if let Some(cause) = in_queue(inquiry, message).await {
         return Some(cause);
     }
-    let size = count(
-        number(&group["spec"]["schedulingPolicy"]["gang"]["minCount"]),
-        "pod",
-    );
+    let gang = group.spec.scheduling_policy.gang.as_ref();
+    let size = count(gang.map_or(0, |gang| gang.min_count), "pod");
     let cause = |severity, why: &str| {
         Cause::new(
             Code::WaitingForGang,
@@ -226,7 +246,7 @@ async fn waiting(
             format!("gang {name} of {size} {why}"),
         )
     };
-    let cause = match text(&condition["reason"]) {
+    let cause = match condition.reason() {
         "Preempting" | "Reserving" => cause(Severity::Progressing, "waits for other pods to end"),
         "WaitingForPods" => {
             let advice = match owning_job(group) {
@@ -236,7 +256,7 @@ async fn waiting(
                 ),
                 None => "Create the missing pods, or lower the PodGroup's minCount".to_owned(),
             };
-            let since = member.unwrap_or(group).created();
+            let since = member.map_or(group.created(), Pod::created);
             cause(inquiry.overdue(since, CONTROLLER_TIMEOUT), "is incomplete").advise(advice)
         }
         "Unschedulable" => {
@@ -248,7 +268,7 @@ async fn waiting(
                 }
                 _ => cause
                     .fact(message)
-                    .facts(member.and_then(filters::describe_requests))
+                    .facts(member.and_then(|pod| filters::describe_requests(inquiry, pod)))
                     .advise(
                         "Free or add capacity, or recreate the gang with fewer or smaller pods",
                     ),
@@ -269,7 +289,7 @@ async fn in_queue(inquiry: &mut Inquiry<'_>, message: &str) -> Option<Cause> {
     let cause =
         |what: &str| Cause::problem(Code::WaitingForQueue, format!("Queue {name} {what}")).at(link);
     if missing.is_some() {
-        let queues = inquiry.all(&QUEUE, "", Need::Detail).await;
+        let queues = inquiry.all_any(&QUEUE, "", Need::Detail).await;
         let queues = queues.map(|all| format!("Queues: {}", some(all.iter().map(Document::name))));
         let advice = format!("Create the Queue, or correct the label {QUEUE_LABEL}");
         return Some(cause("does not exist").facts(queues).advise(advice));
@@ -277,11 +297,15 @@ async fn in_queue(inquiry: &mut Inquiry<'_>, message: &str) -> Option<Cause> {
     if closed.is_some() {
         return Some(cause("is closed").step("Open it", open(name)));
     }
-    let queue = inquiry.get(&QUEUE, "", name, Need::Detail).await.found();
+    let document = inquiry
+        .get_any(&QUEUE, "", name, Need::Detail)
+        .await
+        .found();
+    let queue: Option<Queue> = document.and_then(|document| inquiry.parse(&document));
     let command = kubectl(&["edit", &format!("queue.{GROUP}/{name}")], "", &[]);
     let is_idle = queue
         .as_ref()
-        .is_some_and(|it| number(&it["status"]["running"]) == 0);
+        .is_some_and(|queue| queue.status.running == 0);
     let (what, advice) = if is_idle {
         ("is too small even when it is empty", "Request less")
     } else {
@@ -300,24 +324,30 @@ fn open(queue: &str) -> Option<Command> {
     kubectl(&["patch", &format!("queue.{GROUP}/{queue}")], "", &patch)
 }
 
-fn usage(queue: &Document) -> String {
-    let status = &queue["status"];
-    let or_none = |list| {
-        Some(pairs(list))
-            .filter(|it| !it.is_empty())
-            .unwrap_or_else(|| "none".to_owned())
-    };
+fn usage(queue: &Queue) -> String {
     format!(
         "{} running and {} pending; allocated: {}; capability: {}",
-        count(number(&status["running"]), "pod"),
-        number(&status["pending"]),
-        or_none(&status["allocated"]),
-        or_none(&queue["spec"]["capability"]),
+        count(queue.status.running, "pod"),
+        queue.status.pending,
+        amounts(&queue.status.allocated),
+        amounts(&queue.spec.capability),
     )
 }
 
-pub(super) async fn pod_group(inquiry: &mut Inquiry<'_>, group: &Document) -> Finding {
-    let reason = group.condition(SCHEDULED)["reason"].as_str();
+/// `cpu=2,memory=1Gi`, or `none`.
+fn amounts(list: &Amounts) -> String {
+    if list.is_empty() {
+        return "none".to_owned();
+    }
+    let pairs = list.iter().map(|(name, amount)| match amount {
+        Value::String(text) => format!("{name}={text}"),
+        number => format!("{name}={number}"),
+    });
+    pairs.collect::<Vec<_>>().join(",")
+}
+
+pub(super) async fn pod_group(inquiry: &mut Inquiry<'_>, group: &PodGroup) -> Finding {
+    let reason = group.condition(SCHEDULED).map(ConditionFields::reason);
     let mut causes = refused_members(inquiry, group, None).await;
     if causes.is_empty() {
         causes.extend(waiting(inquiry, group, None).await);
@@ -328,17 +358,18 @@ pub(super) async fn pod_group(inquiry: &mut Inquiry<'_>, group: &Document) -> Fi
     )
 }
 
-pub(super) fn queue(queue: &Document) -> Finding {
-    let severity = match number(&queue["status"]["pending"]) {
+pub(super) fn queue(inquiry: &mut Inquiry<'_>, document: &Document) -> Option<Finding> {
+    let queue: Queue = inquiry.parse(document)?;
+    let severity = match queue.status.pending {
         0 => Severity::Note,
         _ => Severity::Problem,
     };
-    let label = format!("{QUEUE_LABEL}={}", queue.name());
-    let cause = if queue["spec"]["state"] == "Closed" {
-        let summary = format!("Queue {} is closed", queue.name());
+    let label = format!("{QUEUE_LABEL}={}", document.name());
+    let cause = if queue.spec.state == "Closed" {
+        let summary = format!("Queue {} is closed", document.name());
         Some(
             Cause::new(Code::WaitingForQueue, severity, summary)
-                .step("Open it", open(queue.name())),
+                .step("Open it", open(document.name())),
         )
     } else {
         let command = kubectl(&["get", "pods,podgroups", "-A", "-l", &label], "", &[]);
@@ -347,5 +378,5 @@ pub(super) fn queue(queue: &Document) -> Finding {
                 .step("Run `pintle why` on one of them", command)
         })
     };
-    Finding::new(usage(queue), cause)
+    Some(Finding::new(usage(&queue), cause))
 }

@@ -2,41 +2,48 @@
 
 use std::collections::BTreeMap;
 
-use pintle_kube_types::lookup::text;
-use pintle_rest::Resource;
+use k8s_openapi::Resource as _;
+use k8s_openapi::api::core::v1::{ComponentStatus, Node};
+use pintle_kube_types::access::prelude::*;
+use pintle_rest::{Kind as _, Object};
 use pintle_util::slow::{self, Slow};
 use pintle_util::store_quota::{self, Warning};
-use serde_json::Value;
 
-use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::{Cause, Code, Link};
 
 const ROLE: &str = "node-role.kubernetes.io/control-plane";
-const COMPONENT: Resource = Resource::new("", "v1", "componentstatuses", "ComponentStatus", false);
 const STORE: &str = "etcd-0";
 
 /// The object that reports on the store.
 pub(super) fn store() -> Link {
-    Link::new(&COMPONENT.kind, "", STORE)
+    Link::new(ComponentStatus::KIND, "", STORE)
 }
 
 /// For the list of all problems: a store that is full or nearly so.
 pub(super) async fn quota(inquiry: &mut Inquiry<'_>) -> Option<Cause> {
-    let store = inquiry.get(&COMPONENT, "", STORE, Need::Detail).await;
-    quota_cause(&store.found()?["metadata"])
+    let store = inquiry
+        .get::<ComponentStatus>("", STORE, Need::Detail)
+        .await;
+    quota_cause(store.found()?.annotation(store_quota::ANNOTATION)?)
 }
 
 /// For a workload that is short of pods, because a full store also refuses the Events that would say so. Most users may
 /// not read the ComponentStatus, so a failure is not listed.
 pub(super) async fn refuses_pods(inquiry: &mut Inquiry<'_>) -> Option<Cause> {
-    let body = inquiry.body(&COMPONENT.object("", STORE)).await.ok()?;
-    let store: Value = serde_json::from_slice(&body).ok()?;
-    quota_cause(&store["metadata"]).filter(|it| it.severity == super::Severity::Problem)
+    let path = ComponentStatus::RESOURCE.object("", STORE);
+    let body = inquiry.body(&path).await.ok()?;
+    let store = inquiry.decoded(
+        ComponentStatus::KIND,
+        STORE,
+        Object::new(body),
+        Need::Detail,
+    )?;
+    quota_cause(store.annotation(store_quota::ANNOTATION)?)
+        .filter(|it| it.severity == super::Severity::Problem)
 }
 
-fn quota_cause(metadata: &Value) -> Option<Cause> {
-    let warning = text(&metadata["annotations"][store_quota::ANNOTATION]);
+fn quota_cause(warning: &str) -> Option<Cause> {
     let warning: Warning = serde_json::from_str(warning).ok()?;
     let cause = if warning.exceeded {
         Cause::problem(
@@ -53,15 +60,17 @@ fn quota_cause(metadata: &Value) -> Option<Cause> {
 }
 
 /// Notes, because a slow server works.
-pub(super) async fn slow(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<Cause> {
-    if node["metadata"]["labels"][ROLE].is_null() {
+pub(super) async fn slow(inquiry: &mut Inquiry<'_>, node: &Node) -> Vec<Cause> {
+    if node.label(ROLE).is_none() {
         return Vec::new();
     }
-    let store = inquiry.get(&COMPONENT, "", STORE, Need::Detail).await;
+    let store = inquiry
+        .get::<ComponentStatus>("", STORE, Need::Detail)
+        .await;
     let Some(store) = store.found() else {
         return Vec::new();
     };
-    let servers = text(&store["metadata"]["annotations"][slow::ANNOTATION]);
+    let servers = store.annotation(slow::ANNOTATION).unwrap_or_default();
     let servers: BTreeMap<String, Vec<Slow>> = serde_json::from_str(servers).unwrap_or_default();
     let name = node.name();
     let cause = |slow: &Slow| {

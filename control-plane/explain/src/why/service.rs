@@ -2,21 +2,23 @@
 
 use std::collections::BTreeSet;
 
-use pintle_kube_types::access::Meta as _;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Service, ServicePort};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_dns;
-use pintle_kube_types::lookup::{entries, items, text};
+use pintle_kube_types::foreign::IMPORT_REPLICAS;
+use pintle_kube_types::selector::Labels;
 use pintle_rest::{Object, Resource};
 use pintle_util::sort::CollectTree as _;
-use serde_json::Value;
 
-use super::document::{Document, has_ended, pairs};
+use super::document::{Subject, pairs};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::{self, Leftovers};
+use super::service_fields::{Protocol as _, ServiceFields as _, ready_in};
 use super::symptom::{Symptom, symptoms};
 use super::words::{count, kubectl, some};
-use super::{
-    Cause, Code, Finding, Link, Severity, is_explained, isolation, ports, under, workload,
-};
+use super::{Cause, Code, Finding, Link, Severity, is_explained, isolation, ports, under};
 
 /// Sets of labels that are shown as near misses.
 const MAX_NEAR_MISSES: usize = 3;
@@ -30,8 +32,8 @@ pub(super) async fn backend(
     name: &str,
     need: Need,
 ) -> Vec<Cause> {
-    match inquiry.get(&Resource::SERVICE, namespace, name, need).await {
-        Lookup::Found(service) => inquiry.follow(&service).await,
+    match inquiry.get::<Service>(namespace, name, need).await {
+        Lookup::Found(service) => inquiry.follow(&*service).await,
         Lookup::Missing => {
             let summary = format!("Service {name} does not exist in namespace {namespace}");
             let cause = Cause::problem(Code::BackendMissing, summary)
@@ -46,18 +48,20 @@ pub(super) async fn backend(
     }
 }
 
-pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Finding {
-    let spec = &service["spec"];
-    if spec["type"] == "ExternalName" {
+pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Service) -> Finding {
+    if service.type_() == "ExternalName" {
         return Finding::new(
-            format!("a DNS alias of {}", text(&spec["externalName"])),
+            format!(
+                "a DNS alias of {}",
+                service.spec.or_zero().external_name.or_zero()
+            ),
             alias(inquiry, service).await,
         );
     }
-    if service["metadata"]["labels"][PROXY_NAME] == cluster_dns::PROXY {
+    if service.label(PROXY_NAME) == Some(cluster_dns::PROXY) {
         return Finding::new(OWN_DNS, None);
     }
-    if service.meta.labels.contains_key(PROXY_NAME) && spec["clusterIP"] != "None" {
+    if service.label(PROXY_NAME).is_some() && !service.is_headless() {
         let reason =
             format!("Pintle leaves a Service with the label {PROXY_NAME} to another proxy");
         let what = format!(
@@ -70,7 +74,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
     let ready = ready_endpoints(inquiry, service).await;
     let name = (service.namespace(), service.name());
     if name == (cluster_dns::NAMESPACE, cluster_dns::SERVICE)
-        && spec["type"] == "ClusterIP"
+        && service.type_() == "ClusterIP"
         && service.selector().is_empty()
         && ready == Some(0)
     {
@@ -111,15 +115,14 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
 /// What keeps the Service's ports from leading to an endpoint.
 async fn of_endpoints(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
+    service: &Service,
     ready: Option<usize>,
 ) -> Vec<Cause> {
-    let is_headless = service["spec"]["clusterIP"] == "None";
     if !service.selector().is_empty() {
         selected(inquiry, service, ready).await
     } else if ready == Some(0) {
         // Some operators keep their state in a headless Service that never has endpoints.
-        let severity = if is_headless {
+        let severity = if service.is_headless() {
             Severity::Note
         } else {
             Severity::Problem
@@ -130,21 +133,22 @@ async fn of_endpoints(
             "Add spec.selector, or create an EndpointSlice with the label {label}"
         ));
         vec![cause]
-    } else if is_headless {
+    } else if service.is_headless() {
         Vec::new()
     } else {
-        unmatched_ports(service, &slices(inquiry, service).await.unwrap_or_default())
+        let slices = slices(inquiry, service, Need::Verdict).await;
+        unmatched_ports(service, &slices.unwrap_or_default())
     }
 }
 
 /// What is wrong at one port for a client that needs it, and that takes its endpoints also from a headless Service.
 pub(super) async fn at_port(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
-    port: &Value,
+    service: &Service,
+    port: &ServicePort,
 ) -> Vec<Cause> {
     let mut narrowed = with_ports(service, &[port]);
-    narrowed.json["spec"]["clusterIP"] = Value::Null;
+    narrowed.spec.get_or_insert_default().cluster_ip = None;
     let ready = ready_endpoints(inquiry, service).await;
     // The Service's own verdict has recorded the checks that it requires.
     let was_lenient = std::mem::replace(&mut inquiry.is_lenient, true);
@@ -154,14 +158,14 @@ pub(super) async fn at_port(
     under(&service.link(), causes)
 }
 
-fn with_ports(service: &Document, ports: &[&Value]) -> Document {
+fn with_ports(service: &Service, ports: &[&ServicePort]) -> Service {
     let mut narrowed = service.clone();
-    narrowed.json["spec"]["ports"] = ports.iter().copied().cloned().collect();
+    narrowed.spec.get_or_insert_default().ports = Some(ports.iter().copied().cloned().collect());
     narrowed
 }
 
 /// The ports of a Service without a selector for which no slice with a ready endpoint has the name and protocol.
-fn unmatched_ports(service: &Document, slices: &[Document]) -> Vec<Cause> {
+fn unmatched_ports(service: &Service, slices: &[EndpointSlice]) -> Vec<Cause> {
     let slices: Vec<_> = slices
         .iter()
         .filter(|slice| ready_in(slice).next().is_some())
@@ -169,17 +173,16 @@ fn unmatched_ports(service: &Document, slices: &[Document]) -> Vec<Cause> {
     let Some(first) = slices.first() else {
         return Vec::new();
     };
-    let key = |port: &Value| match text(&port["name"]) {
-        "" => format!("{} without a name", ports::protocol(port)),
-        name => format!("{} named {name}", ports::protocol(port)),
+    let key = |protocol: &str, name: &str| match name {
+        "" => format!("{protocol} without a name"),
+        name => format!("{protocol} named {name}"),
     };
-    let offered = slices.iter().flat_map(|slice| items(&slice["ports"]));
-    let offered: BTreeSet<String> = offered.map(key).collect_tree();
-    let edit = match first
-        .meta
-        .controller()
-        .filter(|owner| owner.kind == "Endpoints")
-    {
+    let own_key = |port: &ServicePort| key(port.protocol(), port.name.or_zero());
+    let offered = slices.iter().flat_map(|slice| slice.ports.or_zero());
+    let offered: BTreeSet<String> = offered
+        .map(|port| key(port.protocol(), port.name.or_zero()))
+        .collect_tree();
+    let edit = match first.controller().filter(|owner| owner.kind == "Endpoints") {
         Some(owner) => kubectl(
             &["edit", &format!("endpoints/{}", owner.name)],
             service.namespace(),
@@ -187,16 +190,17 @@ fn unmatched_ports(service: &Document, slices: &[Document]) -> Vec<Cause> {
         ),
         None => first.kubectl("edit", &[]),
     };
-    let unmatched = items(&service["spec"]["ports"])
+    let unmatched = service
+        .ports()
         .iter()
-        .filter(|port| !offered.contains(&key(port)));
+        .filter(|port| !offered.contains(&own_key(port)));
     let causes = unmatched.map(|port| {
         let summary = format!(
             "port {} has no endpoint, because ports are matched by name and protocol",
-            port["port"]
+            port.port
         );
         Cause::problem(Code::NoEndpoints, summary)
-            .fact(format!("the Service's port: {}", key(port)))
+            .fact(format!("the Service's port: {}", own_key(port)))
             .fact(format!("its endpoints' ports: {}", some(&offered)))
             .step(
                 "Give the endpoints a port with the name and protocol of the Service's",
@@ -207,8 +211,13 @@ fn unmatched_ports(service: &Document, slices: &[Document]) -> Vec<Cause> {
 }
 
 /// The causes behind an ExternalName that is an address, or the name of another Service.
-async fn alias(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<Cause> {
-    let target = text(&service["spec"]["externalName"]).trim_end_matches('.');
+async fn alias(inquiry: &mut Inquiry<'_>, service: &Service) -> Vec<Cause> {
+    let target = service
+        .spec
+        .or_zero()
+        .external_name
+        .or_zero()
+        .trim_end_matches('.');
     if target.parse::<std::net::IpAddr>().is_ok() {
         let summary =
             format!("externalName {target} is looked up as a DNS name, not used as an address");
@@ -225,7 +234,7 @@ async fn alias(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<Cause> {
 }
 
 /// What nodes leave out of a Service, or of a pod's `hostPort`s. Only a note: no Event says that it has ended.
-pub(super) async fn not_served(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> {
+pub(super) async fn not_served(inquiry: &mut Inquiry<'_>, object: &dyn Subject) -> Vec<Cause> {
     let events = inquiry.events(object, Need::Detail).await;
     let reasons = [
         ("AddressReserved", "Choose another address or port"),
@@ -247,56 +256,53 @@ pub(super) async fn not_served(inquiry: &mut Inquiry<'_>, object: &Document) -> 
     reasons.into_iter().filter_map(cause).collect()
 }
 
-async fn slices(inquiry: &mut Inquiry<'_>, service: &Document) -> Option<Vec<Document>> {
+pub(super) async fn slices(
+    inquiry: &mut Inquiry<'_>,
+    service: &Service,
+    need: Need,
+) -> Option<Vec<EndpointSlice>> {
     let resource = Resource::ENDPOINT_SLICE;
     let label = format!("kubernetes.io/service-name={}", service.name());
     let path = resource.collection(service.namespace()).labels(&label);
-    let slices = inquiry.list(&resource, &path, Need::Verdict).await?;
-    slices
-        .iter()
-        .map(|slice| inquiry.decode(&resource, slice))
-        .collect()
+    let slices = inquiry.list(&resource, &path, need).await?;
+    inquiry.decode_all(slices.iter(), need)
 }
 
-fn ready_in(slice: &Document) -> impl Iterator<Item = &Value> {
-    let endpoints = items(&slice["endpoints"]).iter();
-    endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false)
-}
-
-pub(super) async fn ready_endpoints(
-    inquiry: &mut Inquiry<'_>,
-    service: &Document,
-) -> Option<usize> {
-    let slices = slices(inquiry, service).await?;
+pub(super) async fn ready_endpoints(inquiry: &mut Inquiry<'_>, service: &Service) -> Option<usize> {
+    let slices = slices(inquiry, service, Need::Verdict).await?;
     let mut ready = BTreeSet::new();
     for endpoint in slices.iter().flat_map(ready_in) {
         // A pod of a dual-stack Service is in two slices.
-        let name = endpoint["targetRef"]["name"].as_str();
-        ready.insert(name.unwrap_or(text(&endpoint["addresses"][0])));
+        let name = endpoint.target_ref.or_zero().name.as_ref();
+        ready.insert(name.or(endpoint.addresses.first()));
     }
     Some(ready.len())
 }
 
 async fn selected(
     inquiry: &mut Inquiry<'_>,
-    service: &Document,
+    service: &Service,
     ready: Option<usize>,
 ) -> Vec<Cause> {
     let path = Resource::POD
         .collection(service.namespace())
-        .labels(&service.selector());
+        .labels(&pairs(service.selector()));
     let Some(objects) = inquiry.list(&Resource::POD, &path, Need::Verdict).await else {
         return Vec::new();
     };
     let (mut live, mut serving, mut has_stable_pod) = (Vec::new(), Vec::new(), false);
-    let all_ports = items(&service["spec"]["ports"]);
+    let mut has_unknown_pod = false;
+    let all_ports = service.ports();
     // For each port, whether one of the pods that have it is ready.
     let mut is_served: Vec<Option<bool>> = vec![None; all_ports.len()];
     for object in objects.iter() {
-        let pod = inquiry.decode(&Resource::POD, object);
-        if let Some(pod) = pod.filter(|pod| !has_ended(pod) && !pod.is_deleted()) {
+        let Some(pod) = inquiry.decode::<Pod>(object) else {
+            has_unknown_pod = true;
+            continue;
+        };
+        if !pod.has_ended() && !pod.is_deleting() {
             live.push(object);
-            let is_ready = pod.condition("Ready")["status"] == "True";
+            let is_ready = pod.is_ready();
             for (port, is_served) in all_ports.iter().zip(&mut is_served) {
                 *is_served = (*is_served).max(ports::target(&pod, port).map(|_| is_ready));
             }
@@ -309,6 +315,10 @@ async fn selected(
             }
         }
     }
+    if live.is_empty() && has_unknown_pod {
+        // The pod that cannot be decoded may well be running.
+        return Vec::new();
+    }
     if live.is_empty() {
         return without_pods(inquiry, service, objects.len()).await;
     }
@@ -317,7 +327,7 @@ async fn selected(
         .iter()
         .zip(&is_served)
         .filter(|(_, is_served)| **is_served != Some(false));
-    let checked: Vec<&Value> = checked.map(|(port, _)| port).collect();
+    let checked: Vec<&ServicePort> = checked.map(|(port, _)| port).collect();
     let mut causes = ports::check(inquiry, &with_ports(service, &checked), &serving).await;
     causes.extend(isolation::check(inquiry, service, &serving).await);
     let mut of_pods = pod::causes(inquiry, &live, Leftovers::Replaced).await;
@@ -336,59 +346,67 @@ async fn selected(
     causes
 }
 
-/// A Service whose selector matches no pod that runs or will; it matches `ended` others.
-async fn without_pods(inquiry: &mut Inquiry<'_>, service: &Document, ended: usize) -> Vec<Cause> {
-    let (namespace, selector) = (service.namespace(), &service["spec"]["selector"]);
-    let mut causes = Vec::new();
-    for resource in [
-        Resource::DEPLOYMENT,
-        Resource::STATEFUL_SET,
-        Resource::DAEMON_SET,
-    ] {
-        for owner in inquiry
-            .all(&resource, namespace, Need::Detail)
-            .await
-            .unwrap_or_default()
-        {
-            let labels = &owner["spec"]["template"]["metadata"]["labels"];
-            // A StatefulSet adds this label to its template's.
-            let is_member = |key: &str, pod: &Value| {
-                key == "statefulset.kubernetes.io/pod-name"
-                    && resource == Resource::STATEFUL_SET
-                    && text(pod)
-                        .rsplit_once('-')
-                        .is_some_and(|it| it.0 == owner.name())
-            };
-            if entries(selector).any(|(key, value)| labels[key] != *value && !is_member(key, value))
-            {
-                continue;
-            }
-            if workload::replicas(&owner) == 0 {
-                let summary = format!("{} {} is scaled to zero", owner.kind(), owner.name());
-                let command = owner.kubectl("scale", &["--replicas=1", "--current-replicas=0"]);
-                let cause = Cause::problem(Code::ScaledToZero, summary).at(owner.link());
-                causes.push(
-                    match owner["metadata"]["annotations"]
-                        [pintle_kube_types::foreign::IMPORT_REPLICAS]
-                    {
-                        Value::Null => cause.step("Scale it up", command),
-                        _ => super::foreign::stopped_by_import(cause),
-                    },
-                );
-            } else {
-                let mut found = inquiry.follow(&owner).await;
-                if !is_explained(&found) {
-                    let summary = format!(
-                        "{} {} has no running pod for Service {}",
-                        owner.kind(),
-                        owner.name(),
-                        service.name()
-                    );
-                    found.push(Cause::problem(Code::NoEndpoints, summary).at(owner.link()));
-                }
-                causes.extend(found);
-            }
+/// Why a workload whose pods the Service would select has none running.
+async fn idle_workload(
+    inquiry: &mut Inquiry<'_>,
+    service: &Service,
+    owner: &dyn Subject,
+    template: &PodTemplateSpec,
+    replicas: Option<i32>,
+) -> Vec<Cause> {
+    let labels = template.metadata.or_zero().labels.or_zero();
+    // A StatefulSet adds this label to its template's.
+    let is_member = |key: &str, pod: &str| {
+        key == "statefulset.kubernetes.io/pod-name"
+            && owner.resource() == Resource::STATEFUL_SET
+            && pod
+                .rsplit_once('-')
+                .is_some_and(|(set, _)| set == owner.name())
+    };
+    let mut selector = service.selector().iter();
+    if selector.any(|(key, value)| labels.get(key) != Some(value) && !is_member(key, value)) {
+        return Vec::new();
+    }
+    if replicas == Some(0) {
+        let summary = format!("{} {} is scaled to zero", owner.kind(), owner.name());
+        let cause = Cause::problem(Code::ScaledToZero, summary).at(owner.link());
+        if owner.annotation(IMPORT_REPLICAS).is_some() {
+            return vec![super::foreign::stopped_by_import(cause)];
         }
+        let command = owner.kubectl("scale", &["--replicas=1", "--current-replicas=0"]);
+        return vec![cause.step("Scale it up", command)];
+    }
+    let mut causes = inquiry.follow(owner).await;
+    if !is_explained(&causes) {
+        let summary = format!(
+            "{} {} has no running pod for Service {}",
+            owner.kind(),
+            owner.name(),
+            service.name()
+        );
+        causes.push(Cause::problem(Code::NoEndpoints, summary).at(owner.link()));
+    }
+    causes
+}
+
+/// A Service whose selector matches no pod that runs or will; it matches `ended` others.
+async fn without_pods(inquiry: &mut Inquiry<'_>, service: &Service, ended: usize) -> Vec<Cause> {
+    let namespace = service.namespace();
+    let selector = service.selector();
+    let mut causes = Vec::new();
+    let deployments = inquiry.all::<Deployment>(namespace, Need::Detail).await;
+    for owner in &deployments.unwrap_or_default() {
+        let replicas = owner.spec.replicas;
+        causes.extend(idle_workload(inquiry, service, owner, owner.template(), replicas).await);
+    }
+    let stateful_sets = inquiry.all::<StatefulSet>(namespace, Need::Detail).await;
+    for owner in &stateful_sets.unwrap_or_default() {
+        let replicas = owner.spec.replicas;
+        causes.extend(idle_workload(inquiry, service, owner, owner.template(), replicas).await);
+    }
+    let daemon_sets = inquiry.all::<DaemonSet>(namespace, Need::Detail).await;
+    for owner in &daemon_sets.unwrap_or_default() {
+        causes.extend(idle_workload(inquiry, service, owner, owner.template(), None).await);
     }
     if is_explained(&causes) {
         return causes;
@@ -434,13 +452,13 @@ async fn without_pods(inquiry: &mut Inquiry<'_>, service: &Document, ended: usiz
 }
 
 /// The pods that come closest to matching, by how they differ.
-pub(super) fn near_misses(selector: &Value, pods: &[Object]) -> Vec<String> {
+pub(super) fn near_misses(selector: &Labels, pods: &[Object]) -> Vec<String> {
     let mut groups: std::collections::BTreeMap<(usize, String), (&str, usize)> =
         std::collections::BTreeMap::new();
     for pod in pods {
         let labels = &pod.meta.labels;
         let (mut distance, mut is_near, mut differences) = (0, false, Vec::new());
-        for (key, wanted) in entries(selector).map(|(key, value)| (key, text(value))) {
+        for (key, wanted) in selector {
             let own = labels.get_key_value(key);
             if own.is_some_and(|(_, value)| value == wanted) {
                 is_near = true;

@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use pintle_kube_types::lookup::{entries, items, text};
-use pintle_rest::Resource;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{self as core, ConfigMap, Pod, VolumeMount};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::lookup::entries;
+use pintle_kube_types::references::{Reference, References as _, Use};
 
-use super::document::{Document, find, time};
+use super::container::memory_limit;
+use super::document::Subject as _;
 use super::inquiry::{Inquiry, Need};
 use super::pod::{controlling_workload, fix};
-use super::references::keys;
+use super::references::{keys, volume};
 use super::symptom::Container;
 use super::words::{kubectl, some};
 use super::{Cause, Code};
@@ -25,13 +28,13 @@ struct Copied<'a> {
     is_file: bool,
 }
 
-pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
+pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
     let mut causes = Vec::new();
-    for spec in items(&pod["spec"]["containers"]) {
-        let container = Container::of(pod, text(&spec["name"]));
+    for spec in pod.app_containers() {
+        let container = Container::of(pod, &spec.name);
         causes.extend(forward_reference(pod, container));
         // A crash loop names this as its likely cause.
-        if container.status["state"]["waiting"]["reason"] != "CrashLoopBackOff" {
+        if container.state().waiting.or_zero().reason.or_zero() != "CrashLoopBackOff" {
             causes.extend(shell_syntax(pod, container));
         }
         causes.extend(millibytes(pod, container));
@@ -41,7 +44,7 @@ pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Caus
         }
         for (name, copies) in by_name {
             let found = inquiry
-                .get(&Resource::CONFIG_MAP, pod.namespace(), name, Need::Detail)
+                .get::<ConfigMap>(pod.namespace(), name, Need::Detail)
                 .await;
             if let Some(config_map) = found.found() {
                 let cause = missing_file(pod, container, &config_map, &copies);
@@ -54,44 +57,41 @@ pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Caus
     causes
 }
 
-fn copies<'a>(pod: &'a Document, container: &'a Value) -> Vec<Copied<'a>> {
-    let variable = |source: &'a Value| {
-        Some(Copied {
-            config_map: source["name"].as_str()?,
-            key: source["key"].as_str(),
+fn copies<'a>(pod: &'a Pod, container: &'a core::Container) -> Vec<Copied<'a>> {
+    let variable = |source: Reference<'a>| {
+        let (user, key) = match source.usage {
+            Use::Variable { container, key, .. } => (container, Some(key)),
+            Use::Environment(container) => (container, None),
+            _ => return None,
+        };
+        (source.is::<ConfigMap>() && user.name == container.name).then_some(Copied {
+            config_map: source.name,
+            key,
             is_file: false,
         })
     };
-    let file = |mount: &'a Value| {
-        let source = &find(&pod["spec"]["volumes"], "name", text(&mount["name"]))["configMap"];
-        let path = mount["subPath"].as_str().filter(|it| !it.is_empty())?;
-        let key = match items(&source["items"]) {
+    let file = |mount: &'a VolumeMount| {
+        let source = volume(pod, &mount.name)?.config_map.as_ref()?;
+        let path = mount.sub_path.as_deref().filter(|path| !path.is_empty())?;
+        let key = match source.items.or_zero() {
             [] => path,
-            _ => find(&source["items"], "path", path)["key"].as_str()?,
+            items => &items.iter().find(|item| item.path == path)?.key,
         };
         Some(Copied {
-            config_map: source["name"].as_str()?,
+            config_map: &source.name,
             key: Some(key),
             is_file: true,
         })
     };
-    let all = items(&container["envFrom"])
-        .iter()
-        .map(|it| &it["configMapRef"]);
-    let all = all.chain(
-        items(&container["env"])
-            .iter()
-            .map(|it| &it["valueFrom"]["configMapKeyRef"]),
-    );
-    all.filter_map(variable)
-        .chain(items(&container["volumeMounts"]).iter().filter_map(file))
-        .collect()
+    let variables = pod.references().into_iter().filter_map(variable);
+    let files = container.volume_mounts.or_zero().iter().filter_map(file);
+    variables.chain(files).collect()
 }
 
 fn missing_file(
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
-    config_map: &Document,
+    config_map: &ConfigMap,
     copies: &[Copied],
 ) -> Option<Cause> {
     let present = keys(config_map);
@@ -115,9 +115,9 @@ fn missing_file(
 /// only fields that the container does not use.
 fn outdated(
     inquiry: &Inquiry<'_>,
-    pod: &Document,
+    pod: &Pod,
     container: Container<'_>,
-    config_map: &Document,
+    config_map: &ConfigMap,
     copies: &[Copied],
 ) -> Option<Cause> {
     // A pod that runs to completion needs no later settings.
@@ -130,15 +130,16 @@ fn outdated(
                 .is_none_or(|key| field.strip_prefix("f:") == Some(key))
         })
     };
-    let write = |entry: &Value| -> Option<Timestamp> {
-        let (fields, at) = (
-            &entry["fieldsV1"],
-            time(&entry["time"]).filter(|at| *at > started)?,
-        );
+    let write = |entry: &ManagedFieldsEntry| -> Option<Timestamp> {
+        let at = Some(entry.time.as_ref()?.0).filter(|at| *at > started)?;
+        let fields = &entry.fields_v1.as_ref()?.0;
         let mut data = entries(&fields["f:data"]).chain(entries(&fields["f:binaryData"]));
         data.any(|it| it.0 != "." && is_used(it.0)).then_some(at)
     };
-    let at = items(&config_map["metadata"]["managedFields"])
+    let at = config_map
+        .metadata
+        .managed_fields
+        .or_zero()
         .iter()
         .filter_map(write)
         .max()?;
@@ -154,10 +155,7 @@ fn outdated(
     };
     let cause = Cause::note(Code::OutdatedSettings, summary)
         .at(config_map.link())
-        .fact(format!(
-            "it was written {}; {rule}",
-            inquiry.ago(&at.to_string().into())
-        ));
+        .fact(format!("it was written {}; {rule}", inquiry.ago(Some(at))));
     Some(match controlling_workload(pod) {
         Some(workload) => cause.step(
             "If its data changed, restart the pods",
@@ -168,8 +166,8 @@ fn outdated(
 }
 
 /// A memory limit such as `128m`, under which a container runs only on a node that enforces no limits.
-fn millibytes(pod: &Document, container: Container<'_>) -> Option<Cause> {
-    let limit = text(&container.spec["resources"]["limits"]["memory"]);
+fn millibytes(pod: &Pod, container: Container<'_>) -> Option<Cause> {
+    let limit = memory_limit(container.spec.resources.or_zero())?;
     let number: u16 = limit
         .strip_suffix('m')?
         .parse()
@@ -185,24 +183,24 @@ fn millibytes(pod: &Document, container: Container<'_>) -> Option<Cause> {
 }
 
 /// `$(NAME)` in a variable that precedes `NAME`.
-fn forward_reference(pod: &Document, container: Container<'_>) -> Option<Cause> {
+fn forward_reference(pod: &Pod, container: Container<'_>) -> Option<Cause> {
     // `envFrom` may define the name too.
-    if !items(&container.spec["envFrom"]).is_empty() {
+    if !container.spec.env_from.or_zero().is_empty() {
         return None;
     }
-    let variables = items(&container.spec["env"]);
+    let variables = container.spec.env.or_zero();
     let mut first = BTreeMap::new();
     for (index, variable) in variables.iter().enumerate() {
-        first.entry(text(&variable["name"])).or_insert(index);
+        first.entry(variable.name.as_str()).or_insert(index);
     }
     let (user, name) = variables.iter().enumerate().find_map(|(index, variable)| {
-        let value = text(&variable["value"]).replace("$$", "");
+        let value = variable.value.or_zero().replace("$$", "");
         let mut names = value
             .split("$(")
             .skip(1)
             .filter_map(|it| first.get_key_value(it.split_once(')')?.0));
         Some((
-            text(&variable["name"]),
+            variable.name.as_str(),
             *names.find(|(_, position)| **position > index)?.0,
         ))
     })?;
@@ -216,12 +214,12 @@ fn forward_reference(pod: &Document, container: Container<'_>) -> Option<Cause> 
 }
 
 /// The variable of a `$NAME` in a command that has no shell. Some programs expand it themselves.
-pub(super) fn shell_variable(container: &Value) -> Option<&str> {
-    let command = items(&container["command"]);
+pub(super) fn shell_variable(container: &core::Container) -> Option<&str> {
+    let command = container.command.or_zero();
     let words: Vec<&str> = command
         .iter()
-        .chain(items(&container["args"]))
-        .map(text)
+        .chain(container.args.or_zero())
+        .map(String::as_str)
         .collect();
     let is_shell = |word: &&str| {
         word.rsplit('/')
@@ -239,10 +237,11 @@ pub(super) fn shell_variable(container: &Value) -> Option<&str> {
                 .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
                 .next()
         });
-    used.find(|name| !name.is_empty() && !find(&container["env"], "name", name).is_null())
+    let variables = container.env.or_zero();
+    used.find(|name| !name.is_empty() && variables.iter().any(|variable| variable.name == *name))
 }
 
-fn shell_syntax(pod: &Document, container: Container<'_>) -> Option<Cause> {
+fn shell_syntax(pod: &Pod, container: Container<'_>) -> Option<Cause> {
     let name = shell_variable(container.spec)?;
     let summary = format!(
         "${name} in the command of container {} is not expanded",

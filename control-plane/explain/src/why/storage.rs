@@ -2,19 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{NodeSelector, PersistentVolume};
-use pintle_kube_codec::Codec as _;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 use pintle_kube_types::Quantity;
-use pintle_kube_types::lookup::{items, text};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{
-    BACKUP_EXCLUDED, BACKUP_FAILURE, BETA_CLASS, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE,
-    LOCAL_OVERCOMMIT, NO_PROVISIONER, RESTORE_REQUESTED, SELECTED_NODE,
+    self, BACKUP_EXCLUDED, BACKUP_FAILURE, LOCAL_CREATED, LOCAL_NODE, LOCAL_OVERCOMMIT,
+    NO_PROVISIONER, RESTORE_REQUESTED, SELECTED_NODE,
 };
 use pintle_reason as reason;
-use pintle_rest::Resource;
 
 use super::advice::Change;
-use super::document::{Document, plain};
+use super::document::Subject as _;
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::fix;
 use super::words::{Command, duration, kubectl, some};
@@ -24,44 +23,41 @@ use super::{Cause, Code, Finding, Link, Severity};
 const PROVISIONING_TIMEOUT: i64 = 120;
 
 /// The names of a pod's claims, each with whether it is that of a generic ephemeral volume.
-pub(super) fn claim_names(pod: &Document) -> Vec<(String, bool)> {
-    let volumes = items(&pod["spec"]["volumes"]).iter();
-    let named = volumes.filter_map(|volume| {
-        if volume["ephemeral"].is_null() {
-            let name = volume["persistentVolumeClaim"]["claimName"].as_str()?;
-            Some((name.to_owned(), false))
-        } else {
-            Some((format!("{}-{}", pod.name(), text(&volume["name"])), true))
-        }
-    });
-    named.collect()
+pub(super) fn claim_names(pod: &Pod) -> Vec<(String, bool)> {
+    let claims = storage::pod_claims(pod);
+    claims
+        .map(|(volume, name)| (name, volume.is_ephemeral()))
+        .collect()
 }
 
-/// The nodes that each of the pod's bound volumes requires; `None` if a claim or volume cannot be read.
-pub(super) async fn node_affinities(
+fn phase(claim: &PersistentVolumeClaim) -> &str {
+    claim.status.or_zero().phase.or_zero()
+}
+
+/// The size that a claim requests, as it is written there.
+fn requested_size(claim: &PersistentVolumeClaim) -> &str {
+    let requests = claim.spec.or_zero().resources.or_zero().requests.or_zero();
+    requests
+        .get("storage")
+        .map_or_default(|size| size.0.as_str())
+}
+
+/// The volumes of the pod's bound claims; `None` if a claim or volume cannot be read.
+pub(super) async fn bound_volumes(
     inquiry: &mut Inquiry<'_>,
-    pod: &Document,
-) -> Option<Vec<NodeSelector>> {
-    let mut all = Vec::new();
+    pod: &Pod,
+) -> Option<Vec<PersistentVolume>> {
+    let mut volumes = Vec::new();
     for (name, _) in claim_names(pod) {
         let claim = inquiry
-            .get(
-                &Resource::PERSISTENT_VOLUME_CLAIM,
-                pod.namespace(),
-                &name,
-                Need::Detail,
-            )
+            .get(pod.namespace(), &name, Need::Detail)
             .await
             .found()?;
-        if let Some(name) = claim["spec"]["volumeName"].as_str() {
-            let volume = inquiry
-                .get(&Resource::PERSISTENT_VOLUME, "", name, Need::Detail)
-                .await;
-            let volume = PersistentVolume::from_json_value(&volume.found()?.json).ok()?;
-            all.extend(volume.spec.and_then(|spec| spec.node_affinity?.required));
+        if let Some(name) = storage::volume_name(&claim) {
+            volumes.push(inquiry.get("", name, Need::Detail).await.found()?);
         }
     }
-    Some(all)
+    Some(volumes)
 }
 
 /// The command that lets the next claim of the same name bind a retained volume.
@@ -72,15 +68,18 @@ pub(super) fn release(volume: &str) -> Option<Command> {
 }
 
 /// What a pod's claims keep it waiting for.
-pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
-    let (resource, namespace) = (Resource::PERSISTENT_VOLUME_CLAIM, pod.namespace());
+pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Pod) -> Vec<Cause> {
+    let namespace = pod.namespace();
     let mut causes = Vec::new();
     for (name, is_ephemeral) in claim_names(pod) {
-        let link = Link::new(&resource.kind, namespace, &name);
-        match inquiry.get(&resource, namespace, &name, Need::Detail).await {
+        let link = Link::new("PersistentVolumeClaim", namespace, &name);
+        match inquiry
+            .get::<PersistentVolumeClaim>(namespace, &name, Need::Detail)
+            .await
+        {
             // A failed expansion holds up no pod.
-            Lookup::Found(claim) if claim["status"]["phase"] == "Bound" && !claim.is_deleted() => {
-                let message = text(&pod.condition("PodScheduled")["message"]);
+            Lookup::Found(claim) if phase(&claim) == "Bound" && !claim.is_deleting() => {
+                let message = super::scheduling::message(pod);
                 if reason::VOLUME_MOVING.is_in(message) {
                     let summary = "`pintle volume move` is taking the volume to another node";
                     causes.push(Cause::progressing(Code::Unschedulable, summary).at(link));
@@ -88,7 +87,7 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
                     causes.extend(missing_node(inquiry, &claim).await.map(|it| it.at(link)));
                 }
             }
-            Lookup::Found(claim) => causes.extend(inquiry.follow(&claim).await),
+            Lookup::Found(claim) => causes.extend(inquiry.follow(&*claim).await),
             Lookup::Missing if is_ephemeral => {
                 let events = inquiry.events(pod, Need::Verdict).await;
                 let failure = events.iter().find(|it| it.reason == "FailedBinding");
@@ -101,11 +100,13 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
                 causes.extend(cause);
             }
             Lookup::Missing => {
-                let others = inquiry.all(&resource, namespace, Need::Detail).await;
+                let others = inquiry
+                    .all::<PersistentVolumeClaim>(namespace, Need::Detail)
+                    .await;
                 let others = others.map(|all| {
                     format!(
                         "claims in namespace {namespace}: {}",
-                        some(all.iter().map(Document::name))
+                        some(all.iter().map(PersistentVolumeClaim::name))
                     )
                 });
                 let summary = format!("PersistentVolumeClaim {name} does not exist");
@@ -123,15 +124,16 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
 }
 
 /// Adds the claims that fit on no disk, and the next steps, to the cause of an unschedulable pod.
-pub(super) async fn no_space(inquiry: &mut Inquiry<'_>, pod: &Document, mut cause: Cause) -> Cause {
-    let (resource, namespace) = (Resource::PERSISTENT_VOLUME_CLAIM, pod.namespace());
+pub(super) async fn no_space(inquiry: &mut Inquiry<'_>, pod: &Pod, mut cause: Cause) -> Cause {
+    let namespace = pod.namespace();
     let (mut unbound, mut classes) = (Vec::new(), BTreeSet::new());
     for (name, _) in claim_names(pod) {
-        let claim = inquiry.get(&resource, namespace, &name, Need::Detail).await;
-        if let Some(claim) = claim.found().filter(|it| it["status"]["phase"] != "Bound") {
-            let size = plain(&claim["spec"]["resources"]["requests"]["storage"]);
-            let beta = claim["metadata"]["annotations"][BETA_CLASS].as_str();
-            let class = beta.unwrap_or(text(&claim["spec"]["storageClassName"]));
+        let claim = inquiry
+            .get::<PersistentVolumeClaim>(namespace, &name, Need::Detail)
+            .await;
+        if let Some(claim) = claim.found().filter(|claim| phase(claim) != "Bound") {
+            let size = requested_size(&claim);
+            let class = storage::claim_class(&claim).unwrap_or_default();
             cause = cause.fact(format!(
                 "claim {name} requests {size} of StorageClass {class}"
             ));
@@ -151,13 +153,11 @@ pub(super) async fn no_space(inquiry: &mut Inquiry<'_>, pod: &Document, mut caus
         some(unbound)
     ));
     for name in classes {
-        let class = inquiry
-            .get(&Resource::STORAGE_CLASS, "", &name, Need::Detail)
-            .await;
-        if class.found().is_some_and(|it| {
-            it["provisioner"] == LOCAL_DRIVER
-                && it["metadata"]["annotations"][LOCAL_OVERCOMMIT] != "true"
-        }) {
+        let class = inquiry.get::<StorageClass>("", &name, Need::Detail).await;
+        if class
+            .found()
+            .is_some_and(|class| storage::reserves_disk(&class))
+        {
             let annotation = format!("{LOCAL_OVERCOMMIT}=true");
             let command = kubectl(
                 &["annotate", "storageclass", &name],
@@ -174,14 +174,14 @@ pub(super) async fn no_space(inquiry: &mut Inquiry<'_>, pod: &Document, mut caus
 }
 
 /// A claim whose built-in volume is on a node that was deleted.
-async fn missing_node(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
-    let name = claim["spec"]["volumeName"].as_str()?;
+async fn missing_node(inquiry: &mut Inquiry<'_>, claim: &PersistentVolumeClaim) -> Option<Cause> {
+    let name = storage::volume_name(claim)?;
     let volume = inquiry
-        .get(&Resource::PERSISTENT_VOLUME, "", name, Need::Detail)
+        .get::<PersistentVolume>("", name, Need::Detail)
         .await
         .found()?;
-    let node = volume["metadata"]["annotations"][LOCAL_NODE].as_str()?;
-    let Lookup::Missing = inquiry.get(&Resource::NODE, "", node, Need::Detail).await else {
+    let node = volume.annotation(LOCAL_NODE)?;
+    let Lookup::Missing = inquiry.get::<Node>("", node, Need::Detail).await else {
         return None;
     };
     let summary = format!("volume {name} is on node {node}, which does not exist");
@@ -200,9 +200,9 @@ async fn missing_node(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cau
     )
 }
 
-pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Finding {
-    let volume = text(&claim["spec"]["volumeName"]);
-    match text(&claim["status"]["phase"]) {
+pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &PersistentVolumeClaim) -> Finding {
+    let volume = storage::volume_name(claim).unwrap_or_default();
+    match phase(claim) {
         "Bound" => {
             let causes = [
                 super::disk::of_claim(inquiry, claim).await,
@@ -236,16 +236,14 @@ const RESTORE_FAILED: &str = "VolumeRestoreFailed";
 pub(super) const LAST_BACKUP: &str = "backup.pintle.io/last";
 
 /// A bound claim that awaits a restore, or that backups neither exclude nor protect.
-async fn backup(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
-    let is_excluded = claim["metadata"]["annotations"][BACKUP_EXCLUDED] == "true";
-    let name = claim["spec"]["volumeName"].as_str()?;
+async fn backup(inquiry: &mut Inquiry<'_>, claim: &PersistentVolumeClaim) -> Option<Cause> {
+    let is_excluded = claim.annotation(BACKUP_EXCLUDED) == Some("true");
+    let name = storage::volume_name(claim)?;
     let cause = match inquiry
-        .get(&Resource::PERSISTENT_VOLUME, "", name, Need::Detail)
+        .get::<PersistentVolume>("", name, Need::Detail)
         .await
     {
-        Lookup::Found(volume)
-            if volume["metadata"]["annotations"][RESTORE_REQUESTED].is_string() =>
-        {
+        Lookup::Found(volume) if volume.annotation(RESTORE_REQUESTED).is_some() => {
             return Some(restore(inquiry, claim, &volume).await);
         }
         Lookup::Found(volume) => unprotected(&volume).or_else(|| never_saved(&volume))?,
@@ -275,9 +273,13 @@ async fn backup(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
     )
 }
 
-async fn restore(inquiry: &mut Inquiry<'_>, claim: &Document, volume: &Document) -> Cause {
-    let node = text(&volume["metadata"]["annotations"][LOCAL_NODE]);
-    if let Lookup::Missing = inquiry.get(&Resource::NODE, "", node, Need::Detail).await {
+async fn restore(
+    inquiry: &mut Inquiry<'_>,
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+) -> Cause {
+    let node = volume.annotation(LOCAL_NODE).unwrap_or_default();
+    if let Lookup::Missing = inquiry.get::<Node>("", node, Need::Detail).await {
         let summary = format!("the restore waits for node {node}, which does not exist");
         return Cause::problem(Code::VolumeFailed, summary)
             .advise(format!("Join that machine, or a new one, as {node}"));
@@ -305,14 +307,13 @@ fn volumes_off(fact: &str) -> Cause {
 }
 
 /// Without a destination, no server annotates a volume.
-fn never_saved(volume: &Document) -> Option<Cause> {
-    let annotations = &volume["metadata"]["annotations"];
-    (annotations[LOCAL_CREATED].is_string() && annotations[LAST_BACKUP].is_null())
+fn never_saved(volume: &PersistentVolume) -> Option<Cause> {
+    (volume.annotation(LOCAL_CREATED).is_some() && volume.annotation(LAST_BACKUP).is_none())
         .then(|| volumes_off("backups have no destination, or the volume is new"))
 }
 
-fn unprotected(volume: &Document) -> Option<Cause> {
-    let why = volume["metadata"]["annotations"][BACKUP_FAILURE].as_str()?;
+fn unprotected(volume: &PersistentVolume) -> Option<Cause> {
+    let why = volume.annotation(BACKUP_FAILURE)?;
     if why == reason::VOLUMES_OFF.text() {
         return Some(volumes_off("backups hold only the cluster's state"));
     }
@@ -331,9 +332,9 @@ fn unprotected(volume: &Document) -> Option<Cause> {
 }
 
 /// A bound claim that is smaller than it requests, after a failed attempt to expand it.
-async fn expansion(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
-    let wanted = plain(&claim["spec"]["resources"]["requests"]["storage"]);
-    let size = plain(&claim["status"]["capacity"]["storage"]);
+async fn expansion(inquiry: &mut Inquiry<'_>, claim: &PersistentVolumeClaim) -> Option<Cause> {
+    let wanted = requested_size(claim);
+    let size = &claim.status.or_zero().capacity.or_zero().get("storage")?.0;
     if wanted.parse::<Quantity>().ok()? <= size.parse().ok()? {
         return None;
     }
@@ -344,14 +345,11 @@ async fn expansion(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause>
     Some(cause.advise("Make room for the volume, or lower the claim's request"))
 }
 
-async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
-    let (name, spec) = (claim.name(), &claim["spec"]);
-    let annotations = &claim["metadata"]["annotations"];
-    let class_name = annotations[BETA_CLASS]
-        .as_str()
-        .unwrap_or(text(&spec["storageClassName"]));
-    let modes = some(items(&spec["accessModes"]).iter().map(text));
-    let size = plain(&spec["resources"]["requests"]["storage"]);
+async fn pending(inquiry: &mut Inquiry<'_>, claim: &PersistentVolumeClaim) -> Cause {
+    let name = claim.name();
+    let class_name = storage::claim_class(claim).unwrap_or_default();
+    let modes = some(claim.spec.or_zero().access_modes.or_zero());
+    let size = requested_size(claim);
     let age = inquiry.age(claim.created());
     let cause = |severity, why: &str| {
         Cause::new(
@@ -365,8 +363,7 @@ async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
         ))
     };
     let list_volumes = kubectl(&["get", "persistentvolumes"], "", &[]);
-    let volume = text(&spec["volumeName"]);
-    if !volume.is_empty() {
+    if let Some(volume) = storage::volume_name(claim) {
         let events = inquiry.events(claim, Need::Verdict).await;
         let link = Link::new("PersistentVolume", "", volume);
         let is_refusal =
@@ -397,17 +394,19 @@ async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
     }
     let link = Link::new("StorageClass", "", class_name);
     let class = match inquiry
-        .get(&Resource::STORAGE_CLASS, "", class_name, Need::Detail)
+        .get::<StorageClass>("", class_name, Need::Detail)
         .await
     {
         Lookup::Found(class) => Some(class),
         Lookup::NotChecked => None,
         Lookup::Missing => {
-            let classes = inquiry
-                .all(&Resource::STORAGE_CLASS, "", Need::Detail)
-                .await;
-            let classes = classes
-                .map(|all| format!("StorageClasses: {}", some(all.iter().map(Document::name))));
+            let classes = inquiry.all::<StorageClass>("", Need::Detail).await;
+            let classes = classes.map(|all| {
+                format!(
+                    "StorageClasses: {}",
+                    some(all.iter().map(StorageClass::name))
+                )
+            });
             let summary = format!("StorageClass {class_name} does not exist");
             let missing = cause(Severity::Problem, &summary).at(link);
             let missing = missing.shared(class_name).facts(classes);
@@ -421,7 +420,7 @@ async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
     let events = inquiry.events(claim, Need::Detail).await;
     let event = events.first();
     let waits = match &class {
-        Some(class) => class["volumeBindingMode"] == "WaitForFirstConsumer",
+        Some(class) => storage::waits_for_consumer(class),
         None => event.is_some_and(|it| it.reason.starts_with("WaitFor")),
     };
     let failure = events
@@ -429,13 +428,13 @@ async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
         .find(|it| it.is_warning && it.age < super::references::CURRENT_EVENT);
     let provisioner = class
         .as_ref()
-        .map_or("of its class", |it| text(&it["provisioner"]));
+        .map_or("of its class", |class| class.provisioner.as_str());
     if let Some(failure) = failure {
         cause(Severity::Problem, "its volume cannot be provisioned")
             .at(link)
             .fact(failure.describe())
             .advise("Recreate the claim with what its class supports, or repair the provisioner")
-    } else if waits && annotations[SELECTED_NODE].is_null() {
+    } else if waits && claim.annotation(SELECTED_NODE).is_none() {
         cause(
             Severity::Note,
             "its class binds it when the first pod that uses it is scheduled",
@@ -471,17 +470,23 @@ async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
     }
 }
 
-pub(super) async fn volume(inquiry: &mut Inquiry<'_>, volume: &Document) -> Finding {
-    let phase = text(&volume["status"]["phase"]);
+pub(super) async fn volume(inquiry: &mut Inquiry<'_>, volume: &PersistentVolume) -> Finding {
+    let status = volume.status.or_zero();
+    let phase = status.phase.or_zero();
+    let policy = volume
+        .spec
+        .or_zero()
+        .persistent_volume_reclaim_policy
+        .or_zero();
     let cause = match phase {
         "Failed" => Cause::problem(Code::VolumeFailed, "the volume cannot be reclaimed")
-            .fact(text(&volume["status"]["message"]))
+            .fact(status.message.or_zero())
             .step(
                 "Clean up its data, then delete it",
                 volume.kubectl("delete", &[]),
             )
             .requires("its data is cleaned up"),
-        "Released" if volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete" => {
+        "Released" if policy == "Delete" => {
             let events = inquiry.events(volume, Need::Verdict).await;
             match events.iter().find(|it| it.is_warning) {
                 Some(event) => Cause::problem(Code::VolumeFailed, "the volume cannot be deleted")
@@ -510,19 +515,17 @@ pub(super) async fn volume(inquiry: &mut Inquiry<'_>, volume: &Document) -> Find
 }
 
 /// The errors that a CSI driver reports on a VolumeAttachment.
-pub(super) fn attachment(attachment: &Document) -> Option<Cause> {
-    let error = attachment["status"]["attachError"]["message"].as_str()?;
+pub(super) fn attachment(attachment: &VolumeAttachment) -> Option<Cause> {
+    let error = attachment.status.or_zero().attach_error.as_ref()?;
+    let message = error.message.as_deref()?;
     let summary = format!(
         "the volume cannot be attached to node {}",
-        text(&attachment["spec"]["nodeName"])
+        attachment.spec.node_name
     );
-    let advice = format!(
-        "Read the log of the driver {}",
-        text(&attachment["spec"]["attacher"])
-    );
+    let advice = format!("Read the log of the driver {}", attachment.spec.attacher);
     Some(
         Cause::problem(Code::VolumeFailed, summary)
-            .fact(error)
+            .fact(message)
             .advise(advice),
     )
 }

@@ -4,11 +4,13 @@ use std::collections::HashMap;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
-use pintle_kube_types::access::Meta as _;
+use k8s_openapi::api::core::v1::Node;
+use pintle_kube_types::access::prelude::*;
 use pintle_rest::{Api, ApiError, Object, Resource};
 use pintle_util::sort::Order as _;
 
 use super::catalog::Catalog;
+use super::document::{Document, Subject as _};
 use super::inquiry::{Inquiry, Need};
 use super::report::{Grouping, Report};
 use super::symptom::DELETION_SLACK;
@@ -103,11 +105,10 @@ pub async fn survey(api: &dyn Api, namespace: &str, now: Timestamp) -> Result<Re
             {
                 continue;
             }
-            if let Some(document) = inquiry.decode(resource, object) {
-                let mut causes = inquiry.follow(&document).await;
-                super::advice::review(&mut inquiry, &mut causes).await;
-                grouping.add(&document.link(), causes);
-            }
+            let document = Document::new(resource, object.clone());
+            let mut causes = inquiry.follow(&document).await;
+            super::advice::review(&mut inquiry, &mut causes).await;
+            grouping.add(&document.link(), causes);
         }
     }
     Ok(grouping.into_report(namespace, examined, inquiry.into_not_checked()))
@@ -117,8 +118,8 @@ pub async fn survey(api: &dyn Api, namespace: &str, now: Timestamp) -> Result<Re
 pub(super) async fn ping(inquiry: &mut Inquiry<'_>, nodes: &[Object]) {
     let paths: Vec<_> = nodes
         .iter()
-        .filter_map(|it| inquiry.decode(&Resource::NODE, it))
-        .filter(node::is_ready)
+        .filter_map(|it| inquiry.decode::<Node>(it))
+        .filter(Node::is_ready)
         .map(|it| node::health_page(it.name()))
         .collect();
     for batch in paths.chunks(PARALLEL_NODES) {

@@ -3,6 +3,7 @@
 mod announcements;
 mod connections;
 mod devices;
+mod filters;
 mod foreign;
 mod inside;
 mod losses;
@@ -14,6 +15,7 @@ mod purposes;
 mod roots;
 mod services;
 mod surveys;
+mod undecodable;
 mod workloads;
 
 use futures_util::FutureExt as _;

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use pintle_rest::{Api, Resource};
 use serde::Serialize;
 
+use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::{Code, Severity, Verdict, survey};
 
@@ -57,9 +58,7 @@ pub async fn verdicts(
             survey::ping(&mut inquiry, &objects).await;
         }
         for object in objects.iter() {
-            let Some(document) = inquiry.decode(resource, object) else {
-                continue;
-            };
+            let document = Document::new(resource, object.clone());
             let gaps = inquiry.gaps;
             let mut causes = inquiry.follow(&document).await;
             causes.retain(|it| it.severity != Severity::Note);
@@ -69,7 +68,7 @@ pub async fn verdicts(
                 verdict => verdict,
             };
             let code = worst.map(|it| it.code);
-            all.insert(document.meta.uid, Judgment { verdict, code });
+            all.insert(document.object.meta.uid, Judgment { verdict, code });
         }
     }
     all

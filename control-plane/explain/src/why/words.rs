@@ -1,5 +1,6 @@
 //! Wording: durations, counts, lists and shell commands.
 
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_util::terminal::quote;
 
 use super::advice::Change;
@@ -35,6 +36,14 @@ pub(super) fn some<T: AsRef<str>>(all: impl IntoIterator<Item = T>) -> String {
         _ if first.is_empty() => "none".to_owned(),
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
+/// A number, a name or a percentage, without quotes.
+pub(super) fn plain(value: &IntOrString) -> String {
+    match value {
+        IntOrString::Int(number) => number.to_string(),
+        IntOrString::String(text) => text.clone(),
     }
 }
 

@@ -2,25 +2,82 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, ReplicationController, Service};
 use pintle_kube_types::LabelSelector;
-use pintle_kube_types::access::Meta as _;
-use pintle_kube_types::access::ObjectExt as _;
-use pintle_kube_types::lookup::{entries, text};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::selector::contains_all;
 use pintle_rest::{Object, Resource};
 use pintle_util::sort::Order as _;
 
-use super::document::{Document, describe, number, pairs};
+use super::document::{Subject, describe, is_observed, pairs, selector};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::{self, Leftovers};
 use super::references::CURRENT_EVENT;
 use super::words::{count, duration, kubectl};
 use super::{Cause, Code, Finding, Severity, has_problem, is_explained, referent, refusal, under};
 
+/// What the kinds that manage pods have in common.
+pub(super) trait Manager: Subject + Send {
+    /// The selector of its pods, as a query; empty if it has none.
+    fn query(&self) -> String;
+    /// `spec.minReadySeconds`.
+    fn min_ready(&self) -> Option<i32>;
+    /// Whether its controller has seen the current spec.
+    fn is_observed(&self) -> bool;
+}
+
+macro_rules! managers {
+    ($($kind:ty),+) => {$(
+        impl Manager for $kind {
+            fn query(&self) -> String {
+                selector(Some(&self.spec.selector)).to_string()
+            }
+            fn min_ready(&self) -> Option<i32> {
+                self.spec.min_ready_seconds
+            }
+            fn is_observed(&self) -> bool {
+                is_observed(self, self.status.or_zero().observed_generation)
+            }
+        }
+    )+};
+}
+managers!(DaemonSet, Deployment, ReplicaSet, StatefulSet);
+
+impl Manager for ReplicationController {
+    fn query(&self) -> String {
+        pairs(self.spec.or_zero().selector.or_zero())
+    }
+    fn min_ready(&self) -> Option<i32> {
+        self.spec.or_zero().min_ready_seconds
+    }
+    fn is_observed(&self) -> bool {
+        is_observed(self, self.status.or_zero().observed_generation)
+    }
+}
+
+/// A Job has neither `minReadySeconds` nor `observedGeneration`.
+impl Manager for Job {
+    fn query(&self) -> String {
+        selector(self.spec.or_zero().selector.as_ref()).to_string()
+    }
+    fn min_ready(&self) -> Option<i32> {
+        None
+    }
+    fn is_observed(&self) -> bool {
+        true
+    }
+}
+
 /// The pods that a workload's selector matches.
-pub(super) async fn selected_pods(inquiry: &mut Inquiry<'_>, workload: &Document) -> Arc<[Object]> {
+pub(super) async fn selected_pods(
+    inquiry: &mut Inquiry<'_>,
+    workload: &dyn Manager,
+) -> Arc<[Object]> {
     let path = Resource::POD
         .collection(workload.namespace())
-        .labels(&workload.selector());
+        .labels(&workload.query());
     inquiry
         .list(&Resource::POD, &path, Need::Verdict)
         .await
@@ -30,7 +87,7 @@ pub(super) async fn selected_pods(inquiry: &mut Inquiry<'_>, workload: &Document
 /// The causes in a controller's pods and, if it `is_short` of them, in its attempts to create more.
 pub(super) async fn below(
     inquiry: &mut Inquiry<'_>,
-    controller: &Document,
+    controller: &dyn Subject,
     pods: &[Object],
     is_short: bool,
     leftovers: Leftovers,
@@ -41,7 +98,7 @@ pub(super) async fn below(
     }
     let own: Vec<&Object> = pods
         .iter()
-        .filter(|pod| pod.is_owned_by(&controller.meta.uid))
+        .filter(|pod| pod.is_owned_by(controller.uid()))
         .collect();
     let mut of_pods = pod::causes(inquiry, &own, leftovers).await;
     // The pods of an incomplete gang lead back to the same refusal.
@@ -66,7 +123,7 @@ pub(super) async fn below(
 }
 
 /// A note if the controller creates pods slowly because earlier ones are stuck.
-async fn throttled(inquiry: &mut Inquiry<'_>, controller: &Document) -> Option<Cause> {
+async fn throttled(inquiry: &mut Inquiry<'_>, controller: &dyn Subject) -> Option<Cause> {
     let events = inquiry.events(controller, Need::Detail).await;
     let event = events
         .iter()
@@ -87,28 +144,33 @@ pub(super) async fn would_match(
     namespace: &str,
     selector: &LabelSelector,
 ) -> bool {
-    for (resource, template) in [
-        (Resource::DEPLOYMENT, "/spec/template"),
-        (Resource::STATEFUL_SET, "/spec/template"),
-        (Resource::DAEMON_SET, "/spec/template"),
-        (Resource::JOB, "/spec/template"),
-        (Resource::CRON_JOB, "/spec/jobTemplate/spec/template"),
+    for resource in [
+        Resource::DEPLOYMENT,
+        Resource::STATEFUL_SET,
+        Resource::DAEMON_SET,
+        Resource::JOB,
+        Resource::CRON_JOB,
     ] {
-        let all = inquiry
-            .all(&resource, namespace, Need::Detail)
-            .await
-            .unwrap_or_default();
-        let mut templates = all.iter().filter_map(|it| it.json.pointer(template));
-        if templates.any(|it| selector.matches_by(|key| it["metadata"]["labels"][key].as_str())) {
-            return true;
+        let all = inquiry.all_any(&resource, namespace, Need::Detail).await;
+        for workload in all.unwrap_or_default() {
+            let labels = template(inquiry, &workload).map(|template| template.metadata?.labels);
+            if labels.is_some_and(|labels| selector.matches_labels(labels.as_ref())) {
+                return true;
+            }
         }
     }
     false
 }
 
+/// An object's template of pods; `None` if its kind has none, or if it cannot be decoded.
+pub(super) fn template(inquiry: &mut Inquiry<'_>, object: &dyn Subject) -> Option<PodTemplateSpec> {
+    let template = object.document().and_then(|document| document.template());
+    inquiry.decoded(object.kind(), object.name(), template, Need::Verdict)?
+}
+
 /// Adds the step of changing the template from which `owner` creates its objects.
-pub(super) fn fix_template(cause: Cause, owner: &Document, change: &str) -> Cause {
-    match (owner.kind(), owner.meta.controller()) {
+pub(super) fn fix_template(cause: Cause, owner: &dyn Subject, change: &str) -> Cause {
+    match (owner.kind(), owner.controller()) {
         ("Pod", _) => pod::fix(cause, owner, change),
         ("Job", _) => cause.advise(format!(
             "{change} (recreate Job {} to change it)",
@@ -122,11 +184,12 @@ pub(super) fn fix_template(cause: Cause, owner: &Document, change: &str) -> Caus
     }
 }
 
-pub(super) fn replicas(workload: &Document) -> i64 {
-    workload["spec"]["replicas"].as_i64().unwrap_or(1)
+/// The number of pods that a workload wants, given its `spec.replicas`.
+pub(super) fn replicas(in_spec: Option<i32>) -> i32 {
+    in_spec.unwrap_or(1)
 }
 
-fn availability(available: i64, desired: i64, updated: i64) -> String {
+fn availability(available: i32, desired: i32, updated: i32) -> String {
     let counts = format!("{available}/{desired} pods available");
     match desired {
         0 => "scaled to zero".to_owned(),
@@ -138,10 +201,10 @@ fn availability(available: i64, desired: i64, updated: i64) -> String {
 /// The cause for a workload that is not in its desired state, though no pod has a symptom.
 pub(super) async fn unexplained(
     inquiry: &mut Inquiry<'_>,
-    workload: &Document,
+    workload: &dyn Manager,
     is_short: bool,
 ) -> Cause {
-    let min_ready = number(&workload["spec"]["minReadySeconds"]);
+    let min_ready = workload.min_ready().map_or_default(i64::from);
     let cause = |summary| Cause::progressing(Code::RollingOut, summary);
     if is_short {
         // Events are rate-limited, so a refusal after many successful creations can have none.
@@ -157,28 +220,31 @@ pub(super) async fn unexplained(
     }
 }
 
-pub(super) async fn deployment(inquiry: &mut Inquiry<'_>, deployment: &Document) -> Finding {
-    let desired = replicas(deployment);
-    let [total, updated, available] = ["replicas", "updatedReplicas", "availableReplicas"]
-        .map(|it| number(&deployment["status"][it]));
+pub(super) async fn deployment(inquiry: &mut Inquiry<'_>, deployment: &Deployment) -> Finding {
+    let desired = replicas(deployment.spec.replicas);
+    let status = deployment.status.or_zero();
+    let total = status.replicas.unwrap_or_default();
+    let updated = status.updated_replicas.unwrap_or_default();
+    let available = status.available_replicas.unwrap_or_default();
     let is_complete = deployment.is_observed() && [total, updated, available] == [desired; 3];
     let pods = selected_pods(inquiry, deployment).await;
-    let mut sets = inquiry.owned(&Resource::REPLICA_SET, deployment).await;
+    let mut sets = inquiry.owned::<ReplicaSet>(deployment).await;
     sets.order_by_key(|set| {
-        let revision = text(&set["metadata"]["annotations"]["deployment.kubernetes.io/revision"]);
-        std::cmp::Reverse(revision.parse::<u64>().ok())
+        let revision = set.annotation("deployment.kubernetes.io/revision");
+        std::cmp::Reverse(revision.and_then(|revision| revision.parse::<u64>().ok()))
     });
     let mut causes = Vec::new();
     for set in &sets {
+        let wanted = replicas(set.spec.replicas);
         // The failed pods of an earlier revision do not hold up this one.
-        let leftovers = Leftovers::of(is_complete || (replicas(set) == 0 && total > 0));
-        let is_short = number(&set["status"]["replicas"]) < replicas(set);
+        let leftovers = Leftovers::of(is_complete || (wanted == 0 && total > 0));
+        let is_short = set.status.or_zero().replicas < wanted;
         let found = below(inquiry, set, &pods, is_short, leftovers).await;
         causes.extend(under(&set.link(), found));
     }
     let progress = deployment.condition("Progressing");
     let is_rolling = updated < desired || total > updated;
-    if deployment["spec"]["paused"] == true {
+    if deployment.spec.paused == Some(true) {
         let cause = if is_rolling {
             Cause::problem(Code::RolloutPaused, "the rollout is paused")
         } else {
@@ -190,9 +256,15 @@ pub(super) async fn deployment(inquiry: &mut Inquiry<'_>, deployment: &Document)
         causes.push(cause.step("Resume", deployment.kubectl("rollout resume", &[])));
     } else if !is_complete
         && deployment.is_observed()
-        && progress["reason"] == "ProgressDeadlineExceeded"
+        && let Some(progress) = progress
+        && progress.reason() == "ProgressDeadlineExceeded"
     {
-        let deadline = duration(number(&deployment["spec"]["progressDeadlineSeconds"]));
+        let deadline = duration(
+            deployment
+                .spec
+                .progress_deadline_seconds
+                .map_or_default(i64::from),
+        );
         let mut cause = Cause::problem(
             Code::RolloutStuck,
             format!("the rollout has made no progress for over {deadline}"),
@@ -221,16 +293,12 @@ pub(super) async fn deployment(inquiry: &mut Inquiry<'_>, deployment: &Document)
             found.severity = Severity::Problem;
         }
         causes.push(cause);
-    } else if !is_complete && progress["reason"] == "ReplicaSetCreateError" {
-        causes.extend(
-            refusal::explain(
-                inquiry,
-                deployment,
-                "ReplicaSet",
-                text(&progress["message"]),
-            )
-            .await,
-        );
+    } else if !is_complete
+        && let Some(progress) = progress
+        && progress.reason() == "ReplicaSetCreateError"
+    {
+        causes
+            .extend(refusal::explain(inquiry, deployment, "ReplicaSet", progress.message()).await);
     }
     if !is_complete && !is_explained(&causes) {
         causes.push(unexplained(inquiry, deployment, total < desired).await);
@@ -241,7 +309,7 @@ pub(super) async fn deployment(inquiry: &mut Inquiry<'_>, deployment: &Document)
 /// The causes of a workload that creates its pods itself.
 async fn direct(
     inquiry: &mut Inquiry<'_>,
-    workload: &Document,
+    workload: &dyn Manager,
     is_short: bool,
     is_complete: bool,
 ) -> Vec<Cause> {
@@ -261,20 +329,37 @@ async fn direct(
     causes
 }
 
-pub(super) async fn replica_set(inquiry: &mut Inquiry<'_>, set: &Document) -> Finding {
-    let desired = replicas(set);
-    let [total, available] = ["replicas", "availableReplicas"].map(|it| number(&set["status"][it]));
-    let causes = direct(
-        inquiry,
-        set,
-        total < desired,
-        [total, available] == [desired; 2],
-    )
-    .await;
+/// A ReplicaSet or a ReplicationController.
+async fn replicated(
+    inquiry: &mut Inquiry<'_>,
+    set: &dyn Manager,
+    desired: i32,
+    total: i32,
+    available: i32,
+) -> Finding {
+    let is_complete = [total, available] == [desired; 2];
+    let causes = direct(inquiry, set, total < desired, is_complete).await;
     Finding::new(availability(available, desired, desired), causes)
 }
 
-fn on_delete(outdated: i64) -> Cause {
+pub(super) async fn replica_set(inquiry: &mut Inquiry<'_>, set: &ReplicaSet) -> Finding {
+    let desired = replicas(set.spec.replicas);
+    let status = set.status.or_zero();
+    let available = status.available_replicas.unwrap_or_default();
+    replicated(inquiry, set, desired, status.replicas, available).await
+}
+
+pub(super) async fn replication_controller(
+    inquiry: &mut Inquiry<'_>,
+    set: &ReplicationController,
+) -> Finding {
+    let desired = replicas(set.spec.or_zero().replicas);
+    let status = set.status.or_zero();
+    let available = status.available_replicas.unwrap_or_default();
+    replicated(inquiry, set, desired, status.replicas, available).await
+}
+
+fn on_delete(outdated: i32) -> Cause {
     let summary = format!(
         "the update strategy OnDelete leaves {} at an earlier revision",
         count(outdated, "pod")
@@ -282,13 +367,18 @@ fn on_delete(outdated: i64) -> Cause {
     Cause::note(Code::RolloutPaused, summary).advise("Delete a pod to update it")
 }
 
-pub(super) async fn stateful_set(inquiry: &mut Inquiry<'_>, set: &Document) -> Finding {
-    let desired = replicas(set);
-    let [total, updated, available] =
-        ["replicas", "updatedReplicas", "availableReplicas"].map(|it| number(&set["status"][it]));
-    let strategy = &set["spec"]["updateStrategy"];
-    let partition = number(&strategy["rollingUpdate"]["partition"]);
-    let is_manual = strategy["type"] == "OnDelete";
+pub(super) async fn stateful_set(inquiry: &mut Inquiry<'_>, set: &StatefulSet) -> Finding {
+    let desired = replicas(set.spec.replicas);
+    let status = set.status.or_zero();
+    let total = status.replicas;
+    let updated = status.updated_replicas.unwrap_or_default();
+    let available = status.available_replicas.unwrap_or_default();
+    let strategy = set.spec.update_strategy.or_zero();
+    let rolling = strategy.rolling_update.as_ref();
+    let partition = rolling
+        .and_then(|rolling| rolling.partition)
+        .unwrap_or_default();
+    let is_manual = strategy.type_.or_zero() == "OnDelete";
     let is_updated = is_manual || updated >= desired - partition;
     let is_complete = is_updated && [total, available] == [desired; 2];
     let mut causes = direct(inquiry, set, total < desired, is_complete).await;
@@ -301,11 +391,13 @@ pub(super) async fn stateful_set(inquiry: &mut Inquiry<'_>, set: &Document) -> F
         );
         let cause = Cause::note(Code::RolloutPaused, summary);
         causes.push(cause.step("To continue, lower the partition", set.kubectl("edit", &[])));
-    } else if has_problem(&causes) && !is_manual && set["spec"]["podManagementPolicy"] != "Parallel"
+    } else if has_problem(&causes)
+        && !is_manual
+        && set.spec.pod_management_policy.or_zero() != "Parallel"
     {
         // The controller waits for a broken pod to become ready even if the template has been corrected since.
         let pods = selected_pods(inquiry, set).await;
-        let revision = text(&set["status"]["updateRevision"]);
+        let revision = status.update_revision.or_zero();
         let is_broken = |pod: &Object| {
             let link = super::Link::new("Pod", set.namespace(), &pod.meta.name);
             causes
@@ -321,7 +413,7 @@ pub(super) async fn stateful_set(inquiry: &mut Inquiry<'_>, set: &Document) -> F
         let stuck = pods.iter().find(|pod| {
             pod.meta.deletion_timestamp.is_none() && is_outdated(pod) && is_broken(pod)
         });
-        if let Some(pod) = stuck.and_then(|pod| inquiry.decode(&Resource::POD, pod)) {
+        if let Some(pod) = stuck.and_then(|pod| inquiry.decode::<Pod>(pod)) {
             let summary = format!(
                 "the rollout waits for pod {}, which is of an earlier revision and not ready",
                 pod.name()
@@ -358,12 +450,14 @@ pub(super) async fn stateful_set(inquiry: &mut Inquiry<'_>, set: &Document) -> F
 }
 
 /// A StatefulSet whose `serviceName` does not lead to its pods.
-async fn without_names(inquiry: &mut Inquiry<'_>, set: &Document) -> Option<Cause> {
-    let name = set["spec"]["serviceName"]
-        .as_str()
-        .filter(|it| !it.is_empty())?;
+async fn without_names(inquiry: &mut Inquiry<'_>, set: &StatefulSet) -> Option<Cause> {
+    let name = set
+        .spec
+        .service_name
+        .as_deref()
+        .filter(|name| !name.is_empty())?;
     let service = match inquiry
-        .get(&Resource::SERVICE, set.namespace(), name, Need::Detail)
+        .get::<Service>(set.namespace(), name, Need::Detail)
         .await
     {
         Lookup::Found(service) => service,
@@ -379,10 +473,8 @@ async fn without_names(inquiry: &mut Inquiry<'_>, set: &Document) -> Option<Caus
     };
     // Pods also get labels from their controller, and from operators.
     let pods = selected_pods(inquiry, set).await;
-    let selector = &service["spec"]["selector"];
-    let is_selected = |pod: &Object| {
-        entries(selector).all(|(key, value)| pod.meta.labels.get(key).is_some_and(|it| value == it))
-    };
+    let selector = service.spec.or_zero().selector.or_zero();
+    let is_selected = |pod: &Object| contains_all(selector, Some(pod.labels()));
     if pods.is_empty() || pods.iter().any(is_selected) {
         return None;
     }
@@ -393,15 +485,13 @@ async fn without_names(inquiry: &mut Inquiry<'_>, set: &Document) -> Option<Caus
     Some(cause.step("Correct spec.selector", service.kubectl("edit", &[])))
 }
 
-pub(super) async fn daemon_set(inquiry: &mut Inquiry<'_>, set: &Document) -> Finding {
-    let [desired, total, updated, available] = [
-        "desiredNumberScheduled",
-        "currentNumberScheduled",
-        "updatedNumberScheduled",
-        "numberAvailable",
-    ]
-    .map(|it| number(&set["status"][it]));
-    let is_manual = set["spec"]["updateStrategy"]["type"] == "OnDelete";
+pub(super) async fn daemon_set(inquiry: &mut Inquiry<'_>, set: &DaemonSet) -> Finding {
+    let status = set.status.or_zero();
+    let desired = status.desired_number_scheduled;
+    let total = status.current_number_scheduled;
+    let updated = status.updated_number_scheduled.unwrap_or_default();
+    let available = status.number_available.unwrap_or_default();
+    let is_manual = set.spec.update_strategy.or_zero().type_.or_zero() == "OnDelete";
     let is_complete = available >= desired && (is_manual || updated >= desired);
     let mut causes = direct(inquiry, set, total < desired, is_complete).await;
     if is_manual && updated < total {
@@ -410,7 +500,7 @@ pub(super) async fn daemon_set(inquiry: &mut Inquiry<'_>, set: &Document) -> Fin
     if desired > 0 || !set.is_observed() {
         return Finding::new(availability(available, desired, updated), causes);
     }
-    let selector = pairs(&set["spec"]["template"]["spec"]["nodeSelector"]);
+    let selector = pairs(set.pod_spec().node_selector.or_zero());
     // Operators and installations keep DaemonSets for hardware and platforms that a cluster may lack.
     let summary = "no node matches its nodeSelector, affinity and tolerations";
     let cause = Cause::note(Code::ScaledToZero, summary).step(

@@ -3,13 +3,15 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
+use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::cluster_policy::patterns_of;
 use pintle_kube_types::connection::{Branch, Check, Hop, Outcome, Stage};
-use pintle_rest::{ApiError, Resource};
+use pintle_rest::ApiError;
 
-use super::{Observation, Walk, addresses, page};
-use crate::why::document::{Document, pairs};
+use super::{Observation, Walk, page};
+use crate::why::document::{Subject as _, pairs};
 use crate::why::inquiry::Need;
 use crate::why::isolation::{self, Direction};
 use crate::why::missing_rules::MissingRules;
@@ -143,7 +145,8 @@ impl Walk<'_> {
     }
 
     fn start(&self, destinations: &[SocketAddr], trace: &mut Trace) -> Vec<(Leg, Task)> {
-        let (own, mut stack) = (addresses(&self.client), Vec::new());
+        let own: Vec<IpAddr> = self.client.held_ips().collect();
+        let mut stack = Vec::new();
         for to in destinations.iter().rev() {
             let leg = Leg {
                 node: self.node(),
@@ -153,7 +156,7 @@ impl Walk<'_> {
                 worst: Outcome::Ok,
             };
             // The host has addresses that the pod's status does not list.
-            let has_any = to.ip().is_loopback() || self.client["spec"]["hostNetwork"] == true;
+            let has_any = to.ip().is_loopback() || self.client.host_network();
             let from = own.iter().find(|it| it.is_ipv4() == to.is_ipv4());
             if let Some(from) = from.or(own.first().filter(|_| has_any)) {
                 stack.push((leg, Task::Ask(*from)));
@@ -228,7 +231,7 @@ impl Walk<'_> {
                 let server = match branch.pod.as_ref().and_then(|it| it.split_once('/')) {
                     Some((namespace, name)) => self
                         .inquiry
-                        .get(&Resource::POD, namespace, name, Need::Detail)
+                        .get::<Pod>(namespace, name, Need::Detail)
                         .await
                         .found(),
                     None => None,
@@ -253,13 +256,13 @@ impl Walk<'_> {
         }
     }
 
-    async fn explain(&mut self, leg: &Leg, check: &Check, server: Option<&Document>) -> Vec<Cause> {
+    async fn explain(&mut self, leg: &Leg, check: &Check, server: Option<&Pod>) -> Vec<Cause> {
         let problem = |code| Cause::problem(code, &check.detail);
         if let Some(denial) = &check.cluster_policy {
             let cause = problem(Code::Isolated);
             // A query to a nameserver is denied before any name is resolved.
             let name = (self.to.host.as_str(), &self.nameservers[..]);
-            let resolver = cluster_policy::other_resolver(&cause, denial, &self.client, name);
+            let resolver = cluster_policy::other_resolver(&cause, denial, self.client, name);
             if let Some(cause) = resolver.filter(|_| leg.to.port() != cluster_dns::PORT) {
                 return vec![cause];
             }
@@ -288,9 +291,7 @@ impl Walk<'_> {
                     .await
             }
             (Stage::Socket, Some(pod)) => {
-                if pod.condition("Ready")["status"] != "True"
-                    && pod.meta.uid != self.client.meta.uid
-                {
+                if !pod.is_ready() && pod.uid() != self.client.uid() {
                     let causes = self.inquiry.follow(pod).await;
                     if has_problem(&causes) {
                         return causes;
@@ -337,15 +338,15 @@ impl Walk<'_> {
         mut cause: Cause,
         leg: &Leg,
         stage: Stage,
-        server: Option<&Document>,
+        server: Option<&Pod>,
     ) -> Cause {
         let (direction, subject, peer) = match stage {
-            Stage::Egress => (Direction::Egress, Some(&self.client), server),
-            _ => (Direction::Ingress, server, Some(&self.client)),
+            Stage::Egress => (Direction::Egress, Some(self.client), server),
+            _ => (Direction::Ingress, server, Some(self.client)),
         };
         let policies = match subject {
             Some(pod) => {
-                isolation::isolating(&mut self.inquiry, &pod.meta, direction, Need::Detail).await
+                isolation::isolating(&mut self.inquiry, pod, direction, Need::Detail).await
             }
             None => Vec::new(),
         };
@@ -357,15 +358,15 @@ impl Walk<'_> {
         };
         let mut missing = MissingRules::default();
         if stage == Stage::Egress && server.is_none() {
-            Box::pin(missing.add(&mut self.inquiry, &self.client, leg.to)).await;
+            Box::pin(missing.add(&mut self.inquiry, self.client, leg.to)).await;
         }
         cause = match missing.peers() {
             Some(_) => isolation::prescribe(cause, &policies, &missing),
             None => isolation::blame(cause, &policies, direction, advice),
         };
         match peer {
-            Some(pod) if pod["spec"]["hostNetwork"] != true => {
-                let labels = pairs(&pod["metadata"]["labels"]);
+            Some(pod) if !pod.host_network() => {
+                let labels = pairs(pod.labels());
                 let (name, namespace) = (pod.name(), pod.namespace());
                 cause = cause.fact(format!(
                     "pod {name} is in namespace {namespace}, with the labels {{{labels}}}"

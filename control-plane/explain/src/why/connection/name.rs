@@ -2,17 +2,19 @@
 
 use std::net::SocketAddr;
 
+use k8s_openapi::api::core::v1::{Pod, Service};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::connection::{Outcome, Resolution, Stage};
-use pintle_kube_types::lookup::{items, text};
 use pintle_rest::Resource;
 use pintle_util::sort::Order as _;
 
 use super::destination::effective;
 use super::{Walk, page};
-use crate::why::document::{Document, containers};
+use crate::why::document::Subject as _;
 use crate::why::inquiry::{Lookup, Need};
 use crate::why::pod::fix;
+use crate::why::service_fields::ServiceFields as _;
 use crate::why::words::{kubectl, some};
 use crate::why::{Cause, Code, service};
 
@@ -39,11 +41,11 @@ pub(super) fn meant<'a>(name: &'a str, own: &'a str) -> Vec<(&'a str, &'a str)> 
     }
 }
 
-pub(super) fn uses_cluster_dns(pod: &Document) -> bool {
-    match text(&pod["spec"]["dnsPolicy"]) {
+pub(super) fn uses_cluster_dns(pod: &Pod) -> bool {
+    match pod.spec.or_zero().dns_policy.or_zero() {
         "ClusterFirstWithHostNet" => true,
         "Default" | "None" => false,
-        _ => pod["spec"]["hostNetwork"] != true,
+        _ => !pod.host_network(),
     }
 }
 
@@ -56,9 +58,11 @@ impl Walk<'_> {
                 ..Resolution::default()
             });
         }
-        let is_replaced = containers(&self.client)
-            .flat_map(|it| items(&it["volumeMounts"]))
-            .any(|it| matches!(text(&it["mountPath"]), "/etc/hosts" | "/etc/resolv.conf"));
+        let is_replaced = self
+            .client
+            .all_containers()
+            .flat_map(|container| container.volume_mounts.or_zero())
+            .any(|mount| matches!(mount.mount_path.as_str(), "/etc/hosts" | "/etc/resolv.conf"));
         if is_replaced {
             let reason = "a volume replaces /etc/hosts or /etc/resolv.conf; give an address";
             self.step(Stage::Dns, Outcome::Unknown, reason);
@@ -66,7 +70,7 @@ impl Walk<'_> {
         }
         let (node, host) = (self.node(), &self.to.host);
         let path = page(&node, "resolve")
-            .query("pod", &self.client.meta.uid)
+            .query("pod", self.client.uid())
             .query("name", host);
         let mut found: Resolution = match self.inquiry.api().json(&path).await {
             Ok(found) => found,
@@ -139,7 +143,7 @@ impl Walk<'_> {
         for (namespace, name) in &candidates {
             match self
                 .inquiry
-                .get(&Resource::SERVICE, namespace, name, Need::Detail)
+                .get::<Service>(namespace, name, Need::Detail)
                 .await
             {
                 Lookup::Found(service) => return self.despite(&service, &problem).await,
@@ -189,10 +193,10 @@ impl Walk<'_> {
     }
 
     /// The name does not resolve, although its Service exists.
-    async fn despite(&mut self, service: &Document, problem: &(dyn Fn(&str) -> Cause + Sync)) {
-        let (spec, name) = (&service["spec"], service.name());
-        let cause = if !uses_cluster_dns(&self.client) {
-            let (reason, change) = if self.client["spec"]["hostNetwork"] == true {
+    async fn despite(&mut self, service: &Service, problem: &(dyn Fn(&str) -> Cause + Sync)) {
+        let name = service.name();
+        let cause = if !uses_cluster_dns(self.client) {
+            let (reason, change) = if self.client.host_network() {
                 (
                     " with hostNetwork and",
                     "Set dnsPolicy: ClusterFirstWithHostNet",
@@ -200,18 +204,18 @@ impl Walk<'_> {
             } else {
                 (" with", "Set dnsPolicy: ClusterFirst")
             };
-            let policy = text(&self.client["spec"]["dnsPolicy"]);
+            let policy = self.client.spec.or_zero().dns_policy.or_zero();
             fix(
                 problem(&format!("{reason} dnsPolicy {policy}")),
-                &self.client,
+                self.client,
                 change,
             )
-        } else if let Some(alias) = spec["externalName"].as_str() {
+        } else if let Some(alias) = &service.spec.or_zero().external_name {
             problem(&format!(": Service {name} is an alias of {alias}")).step(
                 "Set externalName to a fully qualified name that resolves",
                 service.kubectl("edit", &[]),
             )
-        } else if spec["clusterIP"] == "None"
+        } else if service.is_headless()
             && service::ready_endpoints(&mut self.inquiry, service).await == Some(0)
         {
             self.causes.extend(self.inquiry.follow(service).await);

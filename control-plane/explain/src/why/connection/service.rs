@@ -1,40 +1,46 @@
 //! What the API adds to the Service step: ports by name, and why a node refuses a connection.
 
+use k8s_openapi::api::core::v1::{Service, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::connection::{Outcome, Refusal, Stage};
-use pintle_kube_types::lookup::{items, text};
-use pintle_rest::Resource;
-use serde_json::Value;
 
 use super::Walk;
 use super::destination::Port;
 use super::name::{meant, service_of, uses_cluster_dns};
-use crate::why::document::{Document, number, plain};
+use crate::why::document::Subject as _;
 use crate::why::inquiry::{Lookup, Need};
-use crate::why::ports::protocol;
-use crate::why::words::{kubectl, some};
+use crate::why::service_fields::{Protocol as _, ServiceFields as _};
+use crate::why::words::{kubectl, plain, some};
 use crate::why::{Cause, Code, Link, has_problem, pod, service};
 
-fn describe_ports(service: &Document) -> String {
-    let ports = items(&service["spec"]["ports"]).iter().map(|port| {
-        let name = port["name"].as_str().map_or_default(|it| format!("{it}, "));
-        let target = plain(&port["targetPort"]);
+fn describe_ports(service: &Service) -> String {
+    let ports = service.ports().iter().map(|port| {
+        let name = port
+            .name
+            .as_ref()
+            .map_or_default(|name| format!("{name}, "));
+        let target = port
+            .target_port
+            .as_ref()
+            .map_or(port.port.to_string(), plain);
         format!(
             "{}/{} ({name}targetPort {target})",
-            port["port"],
-            protocol(port)
+            port.port,
+            port.protocol()
         )
     });
     format!("its ports: {}", some(ports))
 }
 
 impl Walk<'_> {
-    fn is_port(&self, port: &Value) -> bool {
-        let is_protocol = self.to.protocol.is_none_or(|it| it == protocol(port));
+    fn is_port(&self, port: &ServicePort) -> bool {
+        let is_protocol = self.to.protocol.is_none_or(|it| it == port.protocol());
         match &self.to.port {
             Port::Number(it) => {
-                port["port"] == *it && protocol(port) == self.to.protocol.unwrap_or("TCP")
+                port.port == i32::from(*it) && port.protocol() == self.to.protocol.unwrap_or("TCP")
             }
-            Port::Name(it) => port["name"] == it.as_str() && is_protocol,
+            Port::Name(it) => port.name.as_ref() == Some(it) && is_protocol,
             Port::Only => is_protocol,
         }
     }
@@ -54,7 +60,7 @@ impl Walk<'_> {
         };
         let service = self
             .inquiry
-            .get(&Resource::SERVICE, namespace, name, Need::Verdict)
+            .get::<Service>(namespace, name, Need::Verdict)
             .await;
         let Some(service) = service.found() else {
             self.step(
@@ -64,18 +70,19 @@ impl Walk<'_> {
             );
             return None;
         };
-        let ports = items(&service["spec"]["ports"]).iter();
+        let ports = service.ports().iter();
         let ports: Vec<_> = ports.filter(|it| self.is_port(it)).collect();
         // The SRV record of a named port of a headless Service has the targetPort.
-        let field = if service["spec"]["clusterIP"] == "None" && self.to.port != Port::Only {
-            "targetPort"
-        } else {
-            "port"
+        let is_direct = service.is_headless() && self.to.port != Port::Only;
+        let number = |port: &ServicePort| match port.target_port {
+            _ if !is_direct => Some(port.port),
+            Some(IntOrString::Int(number)) => Some(number),
+            _ => None,
         };
         if let [port] = ports[..]
-            && let Ok(number @ 1..) = u16::try_from(number(&port[field]))
+            && let Some(Ok(number @ 1..)) = number(port).map(u16::try_from)
         {
-            return Some((number, protocol(port).to_owned()));
+            return Some((number, port.protocol().to_owned()));
         }
         if ports.is_empty() && self.to.port != Port::Only {
             self.fail(&service, Refusal::NoSuchPort).await;
@@ -93,16 +100,16 @@ impl Walk<'_> {
     pub(super) async fn without_node(&mut self) {
         let (host, own) = (&self.to.host, self.client.namespace().to_owned());
         let is_usual =
-            uses_cluster_dns(&self.client) && self.client["spec"]["hostAliases"].is_null();
+            uses_cluster_dns(self.client) && self.client.spec.or_zero().host_aliases.is_none();
         let Some(&(namespace, name)) = meant(host, &own).first().filter(|_| is_usual) else {
             return;
         };
         let service = match self
             .inquiry
-            .get(&Resource::SERVICE, namespace, name, Need::Detail)
+            .get::<Service>(namespace, name, Need::Detail)
             .await
         {
-            Lookup::Found(service) => service,
+            Lookup::Found(service) => *service,
             Lookup::Missing if namespace == own || service_of(host).is_some() => {
                 let summary = format!("namespace {namespace} has no Service {name}");
                 return self
@@ -111,13 +118,9 @@ impl Walk<'_> {
             }
             Lookup::Missing | Lookup::NotChecked => return,
         };
-        let is_translated = !matches!(text(&service["spec"]["clusterIP"]), "" | "None")
-            && !service.meta.labels.contains_key(service::PROXY_NAME);
-        if is_translated
-            && !items(&service["spec"]["ports"])
-                .iter()
-                .any(|it| self.is_port(it))
-        {
+        let is_translated = !matches!(service.cluster_ip(), "" | "None")
+            && service.label(service::PROXY_NAME).is_none();
+        if is_translated && !service.ports().iter().any(|it| self.is_port(it)) {
             self.fail(&service, Refusal::NoSuchPort).await;
         } else if is_translated
             && service::ready_endpoints(&mut self.inquiry, &service).await == Some(0)
@@ -131,7 +134,7 @@ impl Walk<'_> {
         }
     }
 
-    async fn fail(&mut self, service: &Document, refusal: Refusal) {
+    async fn fail(&mut self, service: &Service, refusal: Refusal) {
         let (result, detail, causes) = self.refused(&service.link(), refusal, &self.node()).await;
         self.step(Stage::Service, result, detail);
         self.causes.extend(causes);
@@ -149,12 +152,12 @@ impl Walk<'_> {
         } = link;
         let service = self
             .inquiry
-            .get(&Resource::SERVICE, namespace, name, Need::Detail)
+            .get::<Service>(namespace, name, Need::Detail)
             .await
             .found();
         if let Some(proxy) = service
             .as_ref()
-            .and_then(|it| it.meta.labels.get(service::PROXY_NAME))
+            .and_then(|service| service.label(service::PROXY_NAME))
             && refusal == Refusal::NotServed
         {
             let detail = format!("Service {namespace}/{name} is left to the proxy {proxy}");
@@ -189,11 +192,22 @@ impl Walk<'_> {
             }
             Refusal::NoLocalEndpoints => {
                 let what = format!("has the traffic policy Local, and no endpoint on node {node}");
-                let fields = ["internalTrafficPolicy", "externalTrafficPolicy"].into_iter();
-                let local =
-                    fields.filter(|field| service.iter().any(|it| it["spec"][*field] == "Local"));
+                let policies = service.iter().flat_map(|service| {
+                    let spec = service.spec.or_zero();
+                    [
+                        (
+                            "internalTrafficPolicy",
+                            spec.internal_traffic_policy.or_zero(),
+                        ),
+                        (
+                            "externalTrafficPolicy",
+                            spec.external_traffic_policy.or_zero(),
+                        ),
+                    ]
+                });
+                let local = policies.filter(|(_, policy)| *policy == "Local");
                 problem(Code::NoLocalEndpoints, &what)
-                    .facts(local.map(|field| format!("{field}: Local")))
+                    .facts(local.map(|(field, _)| format!("{field}: Local")))
                     .step(
                         "Run one of its pods there, or set the policy to Cluster",
                         edit,

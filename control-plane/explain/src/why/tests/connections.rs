@@ -82,7 +82,7 @@ fn connect(fake: &Fake, url: &str, verdict: Verdict, codes: &[Code], part: &str)
 #[test]
 fn a_connection_is_open_only_if_every_node_has_observed_it() {
     let fake = two_nodes();
-    connect(&fake, "web", Verdict::Unknown, &[], "node n2 is too old");
+    connect(&fake, "web", Verdict::Unknown, &[], "failed to ask node n2");
     let mut arrival = hop("socket", "ok", None);
     serve(&fake, "n2", "connection", &arrival);
     connect(&fake, "web:http", Verdict::Healthy, &[], "is open");

@@ -309,13 +309,18 @@ fn each_filter_has_its_nodes() {
             ..large
         }
         .ready("neighbour"),
-        &large.unschedulable("p", message),
+        &Pod {
+            spec: "affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution:
+                [{topologyKey: disk, labelSelector: {}, namespaces: [other]}]}},",
+            ..large
+        }
+        .unschedulable("p", message),
     ]);
     let parts = [
         "cordoned: n2\n",
         "untolerated taint gpu=a:NoSchedule: n3\n",
         "insufficient cpu for a request of 1500m: n1 (500m of 2 left)\n",
-        "didn't match pod anti-affinity rules: n4\n",
+        "didn't match pod anti-affinity rules: n4 (topologyKey disk)\n",
     ];
     problem(&fake, "pod/p", &[Code::Unschedulable], &parts);
 
@@ -435,8 +440,9 @@ fn gates_and_incomplete_gangs_are_problems_only_after_a_while() {
         let pod = Pod { spec, ..POD }.with_status("p", "phase: Pending");
         pod.replace(A_MINUTE_AGO, since)
     };
-    let gang = "{apiVersion: scheduling.k8s.io/v1alpha2, kind: PodGroup, metadata: {name: g},
-        status: {conditions: [{type: PodGroupScheduled, status: 'False', reason: WaitingForPods}]}}";
+    let gang = "{apiVersion: scheduling.k8s.io/v1beta1, kind: PodGroup, metadata: {name: g},
+        status: {conditions: [{type: PodGroupScheduled, status: 'False', reason: WaitingForPods,
+                               lastTransitionTime: '2026-01-01T11:59:00Z'}]}}";
     for (since, verdict) in [
         (A_MOMENT_AGO, Verdict::Progressing),
         (YESTERDAY, Verdict::Problem),

@@ -65,7 +65,9 @@ fn a_migration_is_healthy_only_once_it_has_succeeded() {
         ("Succeeded", Verdict::Healthy),
         ("Failed", Verdict::Problem),
     ] {
-        let status = format!("status: {{conditions: [{{type: {condition}, status: 'True'}}]}}");
+        let status = format!(
+            "status: {{conditions: [{{type: {condition}, status: 'True', lastTransitionTime: '{YESTERDAY}'}}]}}"
+        );
         let migration = object(
             "storagemigration.k8s.io/v1",
             "StorageVersionMigration",

@@ -6,6 +6,7 @@ use super::*;
 
 const ANTI_AFFINITY: &str =
     "0/1 nodes are available: 1 node(s) didn't match pod anti-affinity rules.";
+const AFFINITY: &str = "0/1 nodes are available: 1 node(s) didn't match pod affinity rules.";
 const NO_CPU: &str = "0/1 nodes are available: 1 Insufficient cpu.";
 const TAINTED: &str = "0/1 nodes are available: 1 node(s) had untolerated taint(s).";
 const STRATEGY: &str = r#"{"maxSurge":0,"maxUnavailable":1}"#;
@@ -35,7 +36,12 @@ fn cpu(amount: &str) -> String {
 #[test]
 fn an_old_pod_is_stopped_first_only_if_the_new_one_fits_in_its_place() {
     let metadata = &member("ReplicaSet", "web-1");
-    let apart = "affinity: {podAntiAffinity: {}},";
+    let apart = "affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution:
+        [{topologyKey: disk, labelSelector: {}}]}},";
+    let beside = &*apart.replace("podAntiAffinity", "podAffinity").replace(
+        "labelSelector: {}",
+        "labelSelector: {matchLabels: {app: db}}",
+    );
     let port = "ports: [{hostPort: 80}],";
     let taken =
         "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports.";
@@ -46,7 +52,8 @@ fn an_old_pod_is_stopped_first_only_if_the_new_one_fits_in_its_place() {
         (["", port], ["", port], taken, true),
         (["", most], ["", all], NO_CPU, true),
         (["", most], ["", too_much], NO_CPU, false),
-        (["", ""], [apart, ""], ANTI_AFFINITY, false),
+        (["", ""], [apart, ""], ANTI_AFFINITY, true),
+        (["", ""], [beside, ""], AFFINITY, false),
         (["", most], [elsewhere, most], NO_CPU, false),
     ] {
         let new = Pod {

@@ -264,7 +264,8 @@ fn a_gang_whose_pods_are_refused_has_one_cause() {
     ] {
         let group = format!(
             "{{apiVersion: scheduling.k8s.io/v1beta1, kind: PodGroup, metadata: {{{owner} name: g}},
-              status: {{conditions: [{{type: PodGroupScheduled, status: 'False', reason: WaitingForPods}}]}}}}"
+              status: {{conditions: [{{type: PodGroupScheduled, status: 'False', reason: WaitingForPods,
+                lastTransitionTime: '{YESTERDAY}'}}]}}}}"
         );
         let fake = cluster(&[job, &group, &pod.with_status("p", "phase: Pending")]);
         problem(&fake, "pod/p", &[Code::WaitingForGang], &[advice]);

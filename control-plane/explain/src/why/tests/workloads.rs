@@ -239,3 +239,25 @@ fn a_job_that_will_retry_is_a_problem_from_its_second_failure() {
         expect(&fake, "job/once", verdict, &[Code::ContainerFailed], &[]);
     }
 }
+
+#[test]
+fn a_cron_job_reports_each_object_that_its_pods_need_once() {
+    let fake = cluster(&[
+        "{apiVersion: batch/v1, kind: CronJob, metadata: {name: nightly}, spec: {jobTemplate: {spec: {template: {spec: {
+            imagePullSecrets: [{name: registry}],
+            volumes: [{name: keys, csi: {driver: vault, nodePublishSecretRef: {name: login}}},
+                      {name: files, configMap: {name: settings}}],
+            containers: [{name: app, envFrom: [{configMapRef: {name: settings}}]}]}}}}}}",
+    ]);
+    let text = problem(
+        &fake,
+        "cronjob/nightly",
+        &[Code::SecretMissing, Code::ConfigMapMissing],
+        &[
+            "Secret login does not exist",
+            "ConfigMap settings does not exist",
+        ],
+    );
+    // An image may be pulled without its pull Secret.
+    assert!(!text.contains("registry"), "{text}");
+}
