@@ -1,48 +1,54 @@
-//! `cargo xtask budget`: fails if the code or the test run has outgrown `xtask/budget.yaml`.
+//! `cargo xtask budget`: fails if a crate's source or machine code has outgrown `xtask/budget.yaml`.
 
 mod code;
+mod lines;
 mod record;
-pub(crate) mod shares;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
-use record::{FILE, Measurement, Record, Section};
+use crate::static_build::Arch;
+use record::{FILE, Reason, Record, Section};
 
-#[derive(clap::Args)]
+#[derive(Default, clap::Args)]
 pub(crate) struct Options {
-    /// Only this section; may be repeated
-    #[arg(value_name = "SECTION")]
-    sections: Vec<Section>,
+    /// Only this section
+    section: Option<Section>,
     /// Write the figures that have changed into the record
     #[arg(long)]
     record: bool,
-    /// Why the figures have grown; it is recorded with each of them
-    #[arg(long, value_name = "TEXT", requires = "record")]
-    reason: Option<String>,
+    /// Why a row of the section is new or has grown; repeat it for each such row
+    #[arg(long = "reason", value_name = "ROW=TEXT", requires_all = ["record", "section"])]
+    reasons: Vec<Reason>,
     /// The link map of a release build, instead of a fresh build; `cargo xtask layout` leaves target/release/pintle.map
     #[arg(long, value_name = "FILE")]
     map: Option<PathBuf>,
 }
 
-/// Checks or records each section, and reports all that fail.
+/// Checks or records each section, and reports all that fail. Measuring `code` replaces `target/release/pintle`.
 pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
+    ensure!(
+        options.map.is_none() || options.section != Some(Section::Lines),
+        "--map needs the section `code`"
+    );
     let mut record = Record::read(workspace)?;
-    let sections = match options.sections.as_slice() {
-        [] => Section::value_variants(),
-        given => given,
+    let sections = match &options.section {
+        Some(section) => std::slice::from_ref(section),
+        None => Section::value_variants(),
     };
+    let can_measure_code = Arch::HOST == Arch::Amd64 || options.map.is_some();
     let mut faults = Vec::new();
     for &section in sections {
-        match apply(workspace, options, &mut record, section) {
-            Ok(()) if options.record => {
-                record.write(workspace)?;
-                println!("budget: {section} is recorded in {FILE}");
-            }
-            Ok(()) => println!("budget: {section} is within {FILE}"),
-            Err(error) => faults.push(format!("{section}: {error:#}")),
+        if section == Section::Code && !can_measure_code {
+            let need = "code is measured only on an x86-64 host, or with --map";
+            ensure!(options.section.is_none(), need);
+            println!("budget: skipped: {need}");
+            continue;
+        }
+        if let Err(error) = apply(workspace, options, &mut record, section) {
+            faults.push(format!("{section}: {error:#}"));
         }
     }
     ensure!(faults.is_empty(), "budget:\n{}", faults.join("\n"));
@@ -50,24 +56,17 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
 }
 
 fn apply(workspace: &Path, options: &Options, record: &mut Record, section: Section) -> Result<()> {
-    let measure = || -> Result<Measurement> {
-        match section {
-            Section::Code => code::measure(workspace, options.map.as_deref()),
-            Section::Steps | Section::Tests => shares::measure(workspace, section, options.record),
-        }
+    let measured = match section {
+        Section::Lines => lines::measure(workspace)?,
+        Section::Code => code::measure(workspace, options.map.as_deref())?,
     };
     if options.record {
-        return record.update(section, &measure()?, options.reason.as_deref());
+        record.update(section, &measured, &options.reasons)?;
+        record.write(workspace)?;
+        println!("budget: {section} is recorded in {FILE}");
+    } else {
+        record.check(section, &measured)?;
+        println!("budget: {section} is within {FILE}");
     }
-    record.require(section)?;
-    record.check(section, &measure()?)
-}
-
-/// The part of the check that needs no earlier test run. It replaces `target/release/pintle`.
-pub(crate) fn check_code(workspace: &Path) -> Result<()> {
-    let record = Record::read(workspace)?;
-    for &section in Section::value_variants() {
-        record.require(section)?;
-    }
-    record.check(Section::Code, &code::measure(workspace, None)?)
+    Ok(())
 }

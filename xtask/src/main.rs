@@ -179,7 +179,7 @@ enum Task {
         #[arg(long, value_name = "FILE")]
         pintle: Option<PathBuf>,
     },
-    /// Fail if a crate's code or a share of the test run has outgrown xtask/budget.yaml
+    /// Fail if a crate's source or machine code has outgrown xtask/budget.yaml
     Budget(budget::Options),
     /// Build a release for the upgrade tests and print its path
     #[command(hide = true)]

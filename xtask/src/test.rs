@@ -121,14 +121,11 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         return fresh_machines(workspace, options);
     }
     steps::record_age("compile xtask");
-    let (mut report, was_cold) = (Report::default(), budget::shares::is_cold(workspace));
+    let mut report = Report::default();
     let outcome = run_steps(workspace, options, &mut report);
     steps::record_age("total");
     println!("\n{}\n{}\n{report}", report.slowest(), steps::summary());
     print!("{}", gaps::summary());
-    if !options.quick && !options.full && options.selection().is_none() {
-        steps::save(workspace, was_cold, outcome.is_ok(), &report.seconds)?;
-    }
     outcome?;
     if gaps::is_ci() {
         report.check_skips()?;
@@ -277,8 +274,10 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         })?;
         build::check_size(&packaged)?;
     }
-    if options.full && options.includes(Part::Package) && Arch::HOST == Arch::Amd64 {
-        step("budget", || budget::check_code(workspace))?;
+    if options.full && options.includes(Part::Package) {
+        step("budget", || {
+            budget::run(workspace, &budget::Options::default())
+        })?;
     }
     if options.full {
         pintle = step("release build", || build::run_build(workspace))?;

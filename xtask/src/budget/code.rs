@@ -1,20 +1,14 @@
 //! Each crate's machine code in the release binary, from LLD's link map.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use super::record::Measurement;
+use super::record::{Figures, TOTAL};
 use crate::layout;
-use crate::static_build::Arch;
 
-/// The row of the sum, which catches growth that is spread over many small crates.
-const TOTAL: &str = "(total)";
-
-pub(super) fn measure(workspace: &Path, map: Option<&Path>) -> Result<Measurement> {
-    ensure!(Arch::HOST == Arch::Amd64, "measuring needs an x86-64 host");
+pub(super) fn measure(workspace: &Path, map: Option<&Path>) -> Result<Figures> {
     let map = match map {
         Some(map) => map.to_owned(),
         None => layout::build(workspace)?.with_added_extension("map"),
@@ -23,8 +17,8 @@ pub(super) fn measure(workspace: &Path, map: Option<&Path>) -> Result<Measuremen
     sizes(&fs::read_to_string(&map).with_context(failed)?)
 }
 
-fn sizes(map: &str) -> Result<Measurement> {
-    let mut figures = BTreeMap::new();
+fn sizes(map: &str) -> Result<Figures> {
+    let mut figures = Figures::new();
     for (unit, bytes) in map.lines().filter_map(input_section) {
         for row in [unit, TOTAL] {
             *figures.entry(row.to_owned()).or_default() += bytes as f64 / 1024.0;
@@ -34,10 +28,7 @@ fn sizes(map: &str) -> Result<Measurement> {
         figures.contains_key("pintle"),
         "invalid link map: expected one of pintle, written by LLD"
     );
-    Ok(Measurement {
-        cpus: None,
-        figures,
-    })
+    Ok(figures)
 }
 
 /// The crate and size of the code in `VMA LMA SIZE ALIGN FILE:(SECTION)`.
@@ -72,7 +63,7 @@ mod tests {
               2440 2440 1000  1   /a b/deps/pintle-9f.pintle.e1-cgu.0.rcgu.o:(.text.main)
               9000 9000  400  1   {api}:(.rodata._ZN2h25TABLE17h580df424ea8f849fE)"
         );
-        let figures = sizes(&map).unwrap().figures;
+        let figures = sizes(&map).unwrap();
         let rows: Vec<_> = (figures.iter().map(|(name, kib)| (name.as_str(), *kib))).collect();
         let expected = [
             ("(C runtime)", 0.5),

@@ -2,77 +2,82 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::str::FromStr;
 use std::{fmt, fs};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 pub(super) const FILE: &str = "xtask/budget.yaml";
 const HEADER: &str = "\
 # Written by `cargo xtask budget --record`; see \"Budget\" in xtask/README.md.
-# code: KiB of each crate in the release binary. steps, tests: percent of the time of `cargo xtask test`.
+# lines: lines of Rust in each crate. code: KiB of each crate in the release binary.
 ";
 const TOLERANCE: f64 = 0.05;
+/// The row of the sum, which catches growth that is spread over many small crates.
+pub(super) const TOTAL: &str = "(total)";
+
+/// A section's rows by name.
+pub(super) type Figures = BTreeMap<String, f64>;
 
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
 )]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Section {
+    /// Each crate's lines of Rust
+    Lines,
     /// Each crate's code in the release binary
     Code,
-    /// Each step's share of the last `cargo xtask test` that began without a build cache
-    Steps,
-    /// Each test binary's share of the tests' time in the last `cargo xtask test`
-    Tests,
 }
 
 impl Section {
-    /// The change that is always tolerated, and the unit. A few functions are 5 % of a tiny crate, and the time of a
-    /// short step varies by more than that.
+    /// The change that is always tolerated, and the unit. A few functions are 5 % of a tiny crate.
     fn slack(self) -> (f64, &'static str) {
         match self {
+            Self::Lines => (100.0, "lines"),
             Self::Code => (16.0, "KiB"),
-            Self::Steps | Self::Tests => (2.0, "%"),
         }
     }
 
     fn has_grown(self, from: f64, to: f64) -> bool {
         to - from > (from * TOLERANCE).max(self.slack().0)
     }
-
-    pub(super) fn how_to_measure(self) -> &'static str {
-        match self {
-            Self::Code => "use an x86-64 host",
-            Self::Steps => "run `cargo xtask test` with an empty target directory",
-            Self::Tests => "run `cargo xtask test`",
-        }
-    }
 }
 
 impl fmt::Display for Section {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::Lines => "lines",
             Self::Code => "code",
-            Self::Steps => "steps",
-            Self::Tests => "tests",
         })
     }
 }
 
-#[derive(Debug)]
-pub(super) struct Measurement {
-    /// Of a test run. More CPUs shorten the build and the tests that compute, but not those that wait.
-    pub(super) cpus: Option<usize>,
-    pub(super) figures: BTreeMap<String, f64>,
+/// Why one row is new or has grown.
+#[derive(Clone)]
+pub(super) struct Reason {
+    row: String,
+    text: String,
+}
+
+impl FromStr for Reason {
+    type Err = anyhow::Error;
+
+    fn from_str(argument: &str) -> Result<Self> {
+        let (row, text) = argument.split_once('=').context("expected ROW=TEXT")?;
+        ensure!(!text.trim().is_empty(), "expected a reason after `=`");
+        Ok(Self {
+            row: row.to_owned(),
+            text: text.trim().to_owned(),
+        })
+    }
 }
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Recorded {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    cpus: Option<usize>,
-    figures: BTreeMap<String, f64>,
+    figures: Figures,
     /// Why a figure last grew.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     reasons: BTreeMap<String, String>,
@@ -95,103 +100,95 @@ impl Record {
             .with_context(|| format!("failed to write {FILE}"))
     }
 
-    /// Fails if the section has not been recorded.
-    pub(super) fn require(&self, section: Section) -> Result<()> {
-        ensure!(
-            self.0.contains_key(&section),
-            "{FILE} has no section `{section}`; {}, and record it with `cargo xtask budget {section} --record`",
-            section.how_to_measure()
-        );
-        Ok(())
-    }
-
     /// The new and the grown rows, each with its change in words.
-    fn growth(&self, section: Section, measured: &Measurement) -> Result<Vec<(String, String)>> {
+    fn growth(&self, section: Section, measured: &Figures) -> BTreeMap<String, String> {
         let Some(recorded) = self.0.get(&section) else {
-            return Ok(Vec::new());
+            return BTreeMap::new();
         };
-        if let (Some(then), Some(now)) = (recorded.cpus, measured.cpus)
-            && then != now
-        {
-            bail!(
-                "the record is of {then} CPUs, and the run had {now}; repeat it under `taskset -c 0-{}`",
-                then.saturating_sub(1)
-            );
-        }
         let unit = section.slack().1;
-        let rows = measured.figures.iter().filter_map(|(name, &now)| {
+        let rows = measured.iter().filter_map(|(name, &now)| {
             let change = match recorded.figures.get(name) {
-                None => format!("new, with {now:.1} {unit}"),
+                None => format!("new, with {} {unit}", rounded(now)),
                 Some(&then) if section.has_grown(then, now) => {
-                    format!("from {then:.1} to {now:.1} {unit}")
+                    format!("from {then} to {} {unit}", rounded(now))
                 }
                 Some(_) => return None,
             };
             Some((name.clone(), change))
         });
-        Ok(rows.collect())
+        rows.collect()
     }
 
-    pub(super) fn check(&self, section: Section, measured: &Measurement) -> Result<()> {
-        self.require(section)?;
-        let growth = self.growth(section, measured)?;
-        let rows = (growth.iter()).map(|(name, change)| format!("  {name}: {change}\n"));
+    pub(super) fn check(&self, section: Section, measured: &Figures) -> Result<()> {
         ensure!(
-            growth.is_empty(),
-            "growth that {FILE} does not explain:\n{}Remove it, or accept it with `cargo xtask budget {section} --record --reason TEXT`",
-            rows.collect::<Vec<_>>().concat()
+            self.0.contains_key(&section),
+            "{FILE} has no section `{section}`; record it with `cargo xtask budget {section} --record`"
         );
-        Ok(())
+        refuse_unexplained(section, &self.growth(section, measured))
     }
 
-    /// A figure within the tolerance stays as it is, so that small steps add up.
+    /// Each new or grown row needs a reason. A figure within the tolerance stays as it is, so that small steps add up.
     pub(super) fn update(
         &mut self,
         section: Section,
-        measured: &Measurement,
-        reason: Option<&str>,
+        measured: &Figures,
+        reasons: &[Reason],
     ) -> Result<()> {
-        let reason = reason.map(str::trim).filter(|text| !text.is_empty());
-        if reason.is_none() && self.0.contains_key(&section) {
-            self.check(section, measured)?;
+        let mut unexplained = self.growth(section, measured);
+        let mut explained = BTreeMap::new();
+        for Reason { row, text } in reasons {
+            let change = unexplained.remove(row).with_context(|| {
+                format!("invalid --reason for `{row}`: expected one for each row that is new or has grown")
+            })?;
+            explained.insert(row.clone(), format!("{change}: {text}"));
         }
-        let growth = self.growth(section, measured)?;
+        refuse_unexplained(section, &unexplained)?;
+
         let recorded = self.0.entry(section).or_default();
-        recorded.cpus = measured.cpus;
-        let is_measured = |name: &String| measured.figures.contains_key(name);
-        recorded.figures.retain(|name, _| is_measured(name));
-        recorded.reasons.retain(|name, _| is_measured(name));
-        for (name, &now) in &measured.figures {
+        recorded
+            .figures
+            .retain(|name, _| measured.contains_key(name));
+        recorded
+            .reasons
+            .retain(|name, _| measured.contains_key(name));
+        for (name, &now) in measured {
             let has_changed = |&then| section.has_grown(then, now) || section.has_grown(now, then);
             if recorded.figures.get(name).is_none_or(has_changed) {
-                let rounded = (now * 10.0).round() / 10.0;
-                recorded.figures.insert(name.clone(), rounded);
+                recorded.figures.insert(name.clone(), rounded(now));
                 recorded.reasons.remove(name);
             }
         }
-        for (name, change) in growth {
-            let reason = format!("{change}: {}", reason.unwrap_or_default());
-            recorded.reasons.insert(name, reason);
-        }
+        recorded.reasons.extend(explained);
         Ok(())
     }
+}
+
+fn rounded(figure: f64) -> f64 {
+    (figure * 10.0).round() / 10.0
+}
+
+fn refuse_unexplained(section: Section, growth: &BTreeMap<String, String>) -> Result<()> {
+    let rows = (growth.iter()).map(|(name, change)| format!("  {name}: {change}\n"));
+    ensure!(
+        growth.is_empty(),
+        "growth that {FILE} does not explain:\n{}Remove it, or accept it with `cargo xtask budget {section} --record` and a `--reason ROW=TEXT` for each row",
+        rows.collect::<Vec<_>>().concat()
+    );
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn measured(rows: &[(&str, f64)]) -> Measurement {
+    fn measured(rows: &[(&str, f64)]) -> Figures {
         let rows = (rows.iter()).map(|(name, figure)| ((*name).to_owned(), *figure));
-        Measurement {
-            cpus: Some(2),
-            figures: rows.collect(),
-        }
+        rows.collect()
     }
 
     fn recorded(section: Section, rows: &[(&str, f64)]) -> Record {
         let mut record = Record::default();
-        record.update(section, &measured(rows), None).unwrap();
+        record.update(section, &measured(rows), &[]).unwrap();
         record
     }
 
@@ -200,15 +197,15 @@ mod tests {
         for (section, then, within, beyond) in [
             (Section::Code, 1000.0, 1050.0, 1050.1),
             (Section::Code, 10.0, 26.0, 26.1),
-            (Section::Steps, 60.0, 63.0, 63.1),
-            (Section::Tests, 0.5, 2.5, 2.6),
+            (Section::Lines, 4000.0, 4200.0, 4201.0),
+            (Section::Lines, 50.0, 150.0, 151.0),
         ] {
             let record = recorded(section, &[("a", then), ("removed", 1.0)]);
             record.check(section, &measured(&[("a", within)])).unwrap();
             record.check(section, &measured(&[("a", 0.0)])).unwrap();
             let error = record.check(section, &measured(&[("a", beyond)]));
             let error = error.unwrap_err().to_string();
-            let row = format!("a: from {then:.1} to {beyond:.1} ");
+            let row = format!("a: from {then} to {beyond} ");
             assert!(error.contains(&row), "{error}");
             let error = record.check(section, &measured(&[("b", 0.1)])).unwrap_err();
             assert!(error.to_string().contains("b: new, with 0.1"), "{error}");
@@ -216,30 +213,34 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_section_or_another_number_of_cpus_is_not_judged() {
-        let record = recorded(Section::Tests, &[("a", 1.0)]);
-        let mut run = measured(&[("a", 1.0)]);
-        let error = record.check(Section::Code, &run).unwrap_err().to_string();
+    fn a_missing_section_fails() {
+        let error = Record::default().check(Section::Code, &Figures::new());
+        let error = error.unwrap_err().to_string();
         assert!(error.contains("`cargo xtask budget code --record`"));
-        run.cpus = Some(16);
-        let error = record.check(Section::Tests, &run).unwrap_err().to_string();
-        assert!(error.contains("taskset -c 0-1"), "{error}");
     }
 
     #[test]
-    fn growth_is_recorded_only_with_a_reason_and_small_steps_add_up() {
+    fn each_grown_row_needs_its_own_reason_and_small_steps_add_up() {
         let mut record = recorded(Section::Code, &[("a", 1e3), ("b", 1e3), ("c", 1.0)]);
-        let mut update = |a, reason| {
-            let now = measured(&[("a", a), ("b", 500.04)]);
-            record.update(Section::Code, &now, reason)
+        let mut update = |rows: &[(&str, f64)], reasons: &[&str]| {
+            let reasons = reasons.iter().map(|reason| reason.parse());
+            let reasons = reasons.collect::<Result<Vec<_>>>()?;
+            record.update(Section::Code, &measured(rows), &reasons)
         };
-        update(1040.0, None).unwrap();
-        update(1080.0, None).unwrap_err();
-        update(1080.0, Some(" ")).unwrap_err();
-        update(1080.0, Some("watches")).unwrap();
-        update(1081.0, None).unwrap();
-        let expected = "code: {cpus: 2, figures: {a: 1080, b: 500}, \
-            reasons: {a: 'from 1000.0 to 1080.0 KiB: watches'}}";
+        update(&[("a", 1040.0), ("b", 500.04)], &[]).unwrap();
+        let grown = [("a", 1080.0), ("b", 500.0), ("d", 2.0)];
+        for refused in [
+            &["watches"][..],
+            &["a=watches"],
+            &["a=watches", "d= "],
+            &["a=watches", "d=a parser", "b=it has not grown"],
+        ] {
+            update(&grown, refused).unwrap_err();
+        }
+        update(&grown, &["a=watches", "d=a parser"]).unwrap();
+        update(&grown, &[]).unwrap();
+        let expected = "code: {figures: {a: 1080, b: 500, d: 2}, \
+            reasons: {a: 'from 1000 to 1080 KiB: watches', d: 'new, with 2 KiB: a parser'}}";
         assert_eq!(record, pintle_yaml::from_str::<Record>(expected).unwrap());
 
         let workspace = tempfile::tempdir().unwrap();
@@ -249,11 +250,10 @@ mod tests {
     }
 
     #[test]
-    fn the_committed_record_is_valid() {
+    fn the_committed_record_has_both_sections() {
         let record = Record::read(&crate::workspace()).unwrap();
-        for (section, recorded) in record.0 {
-            assert_eq!(recorded.cpus.is_none(), section == Section::Code);
-            assert!(!recorded.figures.is_empty(), "{section}");
+        for section in [Section::Lines, Section::Code] {
+            assert!(record.0[&section].figures.contains_key(TOTAL), "{section}");
         }
     }
 }

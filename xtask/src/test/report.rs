@@ -31,7 +31,7 @@ pub(super) struct Report {
     passed: usize,
     failed: usize,
     skips: Vec<Skip>,
-    pub(super) seconds: Vec<(String, f64)>,
+    seconds: Vec<(String, f64)>,
 }
 
 struct Skip {

@@ -1,13 +1,10 @@
 //! Times the steps of `cargo xtask test`.
 
 use std::fs;
-use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use anyhow::Result;
-
-use crate::budget::shares::Run;
 
 /// The names and seconds of the steps that have ended.
 static ENDED: Mutex<Vec<(&str, f64)>> = Mutex::new(Vec::new());
@@ -43,29 +40,6 @@ fn age() -> Option<f64> {
     // Field 22 of proc_pid_stat(5), in hundredths of a second.
     let started: f64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
     Some(uptime - started / 100.0)
-}
-
-/// Leaves the times of a default run for `cargo xtask budget`.
-pub(super) fn save(
-    workspace: &Path,
-    was_cold: bool,
-    passed: bool,
-    tests: &[(String, f64)],
-) -> Result<()> {
-    let mut steps = ENDED.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    steps.retain(|(name, _)| has_share(name));
-    let run = Run {
-        was_cold,
-        passed,
-        steps,
-        tests,
-    };
-    run.save(workspace)
-}
-
-/// xtask may have been compiled before a run that is otherwise cold, and the steps beside the build wait for downloads.
-fn has_share(name: &str) -> bool {
-    !["compile xtask", "total"].contains(&name) && !name.ends_with("(beside the build)")
 }
 
 /// The steps so far, as a table.
