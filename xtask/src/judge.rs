@@ -95,8 +95,7 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
         pintle: pintle
             .canonicalize()
             .with_context(|| format!("failed to find {}", pintle.display()))?,
-        // The tests install kube-apiserver's package anyway.
-        kube_proxy: peers::kube_apiserver(workspace)?.with_file_name("kube-proxy"),
+        kube_proxy: peers::kube_proxy(workspace)?,
         cni_plugins: setup::cni_plugins(workspace)?,
         busybox_image: images::busybox(workspace)?,
         out: options

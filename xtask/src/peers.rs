@@ -61,9 +61,9 @@ pub(crate) fn stock_kubectl(workspace: &Path) -> Result<PathBuf> {
     Ok(conda_prefix(workspace, "kubectl", &package)?.join("kubectl"))
 }
 
-/// The path of kube-proxy.
+/// The path of kube-proxy, which is installed with kube-apiserver.
 pub(crate) fn kube_proxy(workspace: &Path) -> Result<PathBuf> {
-    Ok(from_conda(workspace, "kubernetes-node", KUBERNETES_VERSION)?.join("kube-proxy"))
+    Ok(kube_apiserver(workspace)?.with_file_name("kube-proxy"))
 }
 
 /// The path of CoreDNS.

@@ -4,6 +4,8 @@
 //! These programs write global sysctls and collect garbage in fixed directories, so each node runs in namespaces of its
 //! own, which `stock/isolate.sh` prepares. Its state is on the machine's disk, and it ends with the machine.
 
+pub(crate) mod network;
+
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -135,6 +137,11 @@ impl Stock {
         cgroup::remove(&root)?;
         cgroup::create(&root)?;
         let log = File::create(dir.join("log"))?;
+        let kube_proxy = network::KubeProxy {
+            mode: "iptables",
+            node: machine.name(),
+            cluster_cidr: "10.244.0.0/16",
+        };
         let mut init = Host::new(machine.netns().clone(), root).command("unshare");
         init.args("--mount --pid --uts --ipc --cgroup --fork --kill-child --mount-proc".split(' '));
         for script in ["isolate.sh", "node.sh"] {
@@ -150,6 +157,7 @@ impl Stock {
             .env("SERVER", self.nodes[0].1.to_string())
             .env("POD_CIDR", format!("10.244.{own}.0/24"))
             .env("ROUTES", routes)
+            .env("KUBE_PROXY_FLAGS", kube_proxy.flags())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);

@@ -1,12 +1,12 @@
 //! The reference: two nodes with kube-proxy in its default mode, and pods on the `bridge` and `portmap` plugins.
 //! It has the addresses of Pintle's cluster, and reads the same objects from Pintle's API.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Child;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use pintle_lab::{Lan, Machine, Netns, Nic};
@@ -16,6 +16,7 @@ use super::addresses::{API_IP, POD_CIDRS, node_ips, nth};
 use super::history::Node;
 use super::site::{PodCidrs, Site, Stack};
 use crate::command::quiet;
+use crate::stock::network::{self, CniPod, KubeProxy};
 
 /// The programs and files that a pair of clusters needs.
 pub(super) struct Tools {
@@ -36,9 +37,7 @@ pub(super) struct Reference {
 
 /// What the plugins need to disconnect a pod.
 pub(super) struct Attachment {
-    node: Node,
-    name: String,
-    netns: Netns,
+    pod: CniPod,
     configs: Vec<Value>,
 }
 
@@ -48,9 +47,7 @@ impl Reference {
         server: &pintle_lab::Node,
         pod_cidrs: &PodCidrs,
     ) -> Result<(Self, Site)> {
-        if !Path::new("/proc/sys/net/bridge").exists() {
-            quiet(std::process::Command::new("modprobe").arg("br_netfilter"))?;
-        }
+        network::load_bridge_netfilter()?;
         let lan = Lan::new()?;
         lan.route(&[0, 1])?;
         let mut it = Self {
@@ -99,27 +96,25 @@ impl Reference {
         let addresses = [(0, 24), (1, 64)].map(|(at, length)| {
             json!({"address": format!("{}/{length}", ips[at]), "gateway": nth(&self.pod_cidrs[node as usize][at], 1)})
         });
-        let bridge = json!({
-            "cniVersion": "1.0.0", "name": "judge", "type": "bridge", "isDefaultGateway": true, "hairpinMode": true,
-            "ipam": {"type": "static", "addresses": addresses},
-        });
-        let mut pod = Attachment {
-            node,
+        let bridge = network::bridge("judge", &json!({"type": "static", "addresses": addresses}));
+        let pod = CniPod {
             name: name.to_owned(),
+            node: self.machines[node as usize].netns().clone(),
             netns: netns.clone(),
-            configs: vec![bridge],
+            arguments: String::new(),
         };
-        let result: Value = serde_json::from_slice(&self.call("ADD", &pod, &pod.configs[0])?)?;
+        let result: Value = serde_json::from_slice(&pod.call(&self.plugins, "ADD", &bridge)?)?;
+        let mut configs = vec![bridge];
         if !ports.is_null() {
             let mut ports = ports.clone();
             ports[0]["protocol"] = json!(ports[0]["protocol"].as_str().map(str::to_lowercase));
-            pod.configs.push(json!({
+            configs.push(json!({
                 "cniVersion": "1.0.0", "name": "judge", "type": "portmap", "prevResult": result,
                 "runtimeConfig": {"portMappings": ports},
             }));
-            self.call("ADD", &pod, &pod.configs[1])?;
+            pod.call(&self.plugins, "ADD", &configs[1])?;
         }
-        Ok((Stack::new(netns, ips, None)?, pod))
+        Ok((Stack::new(netns, ips, None)?, Attachment { pod, configs }))
     }
 
     /// Stops or continues kube-proxy, which would otherwise rewrite its rules after each of many writes.
@@ -134,35 +129,9 @@ impl Reference {
             .try_for_each(|it| Ok(kill(Pid::from_raw(it.id().try_into()?), signal)?))
     }
 
-    pub(super) fn detach(&self, pod: &Attachment) -> Result<()> {
-        pod.configs
-            .iter()
-            .rev()
-            .try_for_each(|it| self.call("DEL", pod, it).map(drop))
-    }
-
-    fn call(&self, verb: &str, pod: &Attachment, config: &Value) -> Result<Vec<u8>> {
-        let machine = &self.machines[pod.node as usize];
-        let plugin = config["type"].as_str().context("no plugin type")?;
-        let file = machine.dir().join("cni.json");
-        fs::write(&file, config.to_string())?;
-        let mut command = machine.netns().command(self.plugins.join(plugin));
-        command.envs([
-            ("CNI_COMMAND", verb),
-            ("CNI_IFNAME", "eth0"),
-            ("CNI_CONTAINERID", &pod.name),
-            ("CNI_NETNS", &pod.netns.path()),
-        ]);
-        let result = command
-            .env("CNI_PATH", &self.plugins)
-            .stdin(File::open(file)?)
-            .output()?;
-        ensure!(
-            result.status.success(),
-            "failed to run {verb} of {plugin}: {}",
-            String::from_utf8_lossy(&result.stdout)
-        );
-        Ok(result.stdout)
+    pub(super) fn detach(&self, Attachment { pod, configs }: &Attachment) -> Result<()> {
+        let mut configs = configs.iter().rev();
+        configs.try_for_each(|config| pod.call(&self.plugins, "DEL", config).map(drop))
     }
 }
 
@@ -181,24 +150,23 @@ fn start_proxy(
     node: Node,
     server: &pintle_lab::Node,
 ) -> Result<Child> {
-    let (name, ip) = (node.name(), nth(API_IP, node as u16 + 1));
-    let (near, far) = (machine.netns(), server.machine.netns());
-    near.veth("api", far, &format!("api-{name}"))?;
-    near.ip(&format!("address add {ip} peer {API_IP} dev api"))?;
-    far.ip(&format!("address add {API_IP} peer {ip} dev api-{name}"))?;
-    // The conntrack limit is the whole machine's, so it is left alone.
-    let flags = format!(
-        "--master https://{API_IP}:6443 --hostname-override {name} --cluster-cidr {} --proxy-mode iptables \
-         --iptables-min-sync-period 0s --conntrack-max-per-core 0 --oom-score-adj 0 --kubeconfig",
-        POD_CIDRS.join(",")
-    );
+    let name = node.name();
+    network::link_to_api(
+        (machine.netns(), nth(API_IP, node as u16 + 1)),
+        (server.machine.netns(), nth(API_IP, 0)),
+        &format!("api-{name}"),
+    )?;
+    let kube_proxy = KubeProxy {
+        mode: "iptables",
+        node: name,
+        cluster_cidr: &POD_CIDRS.join(","),
+    };
     let log = File::create(tools.out.join(format!("kube-proxy-{name}.log")))?;
     let mut command = machine.command(&tools.kube_proxy);
     // Each sync lists the conntrack table, which makes much garbage.
     command.env("GOGC", "400");
-    command
-        .args(flags.split(' '))
-        .arg(server.instance().kubeconfig());
+    kube_proxy.configure(&mut command, &server.instance().kubeconfig());
+    command.args(["--master", &format!("https://{API_IP}:6443")]);
     command
         .stdout(log.try_clone()?)
         .stderr(log)

@@ -83,6 +83,6 @@ evictionHard: {memory.available: 100Mi, nodefs.available: 64Mi}
 imageGCHighThresholdPercent: 100
 END
 service kubelet --config /run/kubelet.yaml --kubeconfig "$PKI/node-$NODE.conf" --node-ip "$ADDRESS"
-# The size of the conntrack table belongs to the host.
-service kube-proxy --kubeconfig "$PKI/kube-proxy.conf" --cluster-cidr 10.244.0.0/16 --conntrack-max-per-core 0
+# shellcheck disable=SC2086 # one word for each flag
+service kube-proxy --kubeconfig "$PKI/kube-proxy.conf" $KUBE_PROXY_FLAGS
 wait

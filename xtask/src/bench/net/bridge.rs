@@ -2,7 +2,7 @@
 //!
 //! kube-proxy is stopped once it has been timed. Its rules stay, and no resync can disturb a trial or reorder them.
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use std::process::Child;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use pintle_lab::cgroup;
 use serde_json::json;
 
@@ -18,8 +18,9 @@ use super::big_tcp;
 use super::cluster::Cluster;
 use super::lab::{Host, Lab, wait_for};
 use super::objects::{self, POD_CIDR, SERVICE_CIDR};
-use super::site::{FAR_IP, Machines, NEAR_IP, Pod, Role, Site, Underlay, veth};
+use super::site::{FAR_IP, Machines, NEAR_IP, Pod, Role, Site, Underlay};
 use crate::command::{find, output, quiet};
+use crate::stock::network::{self, CniPod, KubeProxy};
 
 /// The API server's address on the management links.
 const API_IP: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
@@ -77,7 +78,12 @@ impl<'a> Bridge<'a> {
         let nodes = [(&machines.near, NEAR_IP), (&machines.far, FAR_IP)];
         for (own, other) in [(0, 1), (1, 0)] {
             let (node, ip) = nodes[own];
-            link_to_api(node, &cluster.site.machines.far)?;
+            let number = NEXT_LINK.fetch_add(1, Ordering::Relaxed);
+            network::link_to_api(
+                (&node.netns(), [198, 19, 0, number].into()),
+                (&cluster.site.machines.far.netns(), API_IP.into()),
+                &format!("api{number}"),
+            )?;
             node.netns().sysctl("bridge/bridge-nf-call-iptables", "1")?;
             let (cidr, via) = (&cidrs[other], nodes[other].1);
             if cluster.underlay.routed {
@@ -154,17 +160,16 @@ impl<'a> Bridge<'a> {
             Mode::Iptables | Mode::IptablesLegacy => "iptables",
             Mode::Nftables => "nftables",
         };
-        // The conntrack limit is the whole machine's, so it is left alone. Despite its name, the minimum sync period
-        // applies to both modes; a configuration file could not set it to zero.
-        let flags = format!(
-            "--proxy-mode {mode} --hostname-override {node_name} --cluster-cidr {POD_CIDR} \
-             --iptables-min-sync-period 0s --conntrack-max-per-core 0 --oom-score-adj 0 --v 2"
-        );
+        let kube_proxy = KubeProxy {
+            mode,
+            node: node_name,
+            cluster_cidr: POD_CIDR,
+        };
         let path = std::env::var("PATH")?;
         let path = format!("{}:{path}", self.mode.commands(self.lab)?.display());
         let mut command = self.proxy_host(node)?.command(&self.lab.tools.kube_proxy);
-        command.args(flags.split(' ')).env("PATH", path);
-        command.arg("--kubeconfig").arg(&self.kubeconfig);
+        kube_proxy.configure(&mut command, &self.kubeconfig);
+        command.args(["--v", "2"]).env("PATH", path);
         self.lab.spawn(&node.name, &mut command)
     }
 
@@ -221,15 +226,6 @@ impl<'a> Bridge<'a> {
     }
 }
 
-/// Gives a node a link of its own to the API server.
-fn link_to_api(node: &Host, server: &Host) -> Result<()> {
-    let number = NEXT_LINK.fetch_add(1, Ordering::Relaxed);
-    let (ip, port) = (Ipv4Addr::new(198, 19, 0, number), format!("api{number}"));
-    veth(node, "api", server, &port)?;
-    node.ip(&format!("address add {ip} peer {API_IP} dev api"))?;
-    server.ip(&format!("address add {API_IP} peer {ip} dev {port}"))
-}
-
 /// The `ip` commands for a tunnel to the other node, as flannel sets it up. Each end is a node's address and podCIDR.
 fn vxlan((local, own): (Ipv4Addr, &str), (remote, other): (Ipv4Addr, &str)) -> String {
     let mac = |ip: Ipv4Addr| format!("02:00:00:00:00:{:02x}", ip.octets()[3]);
@@ -246,26 +242,16 @@ fn vxlan((local, own): (Ipv4Addr, &str), (remote, other): (Ipv4Addr, &str)) -> S
 
 /// Has the `bridge` plugin connect a pod.
 fn connect(lab: &Lab, node: &Host, cidr: &str, pod: &Pod, underlay: Underlay) -> Result<()> {
-    let mtu = if underlay.routed { 1450 } else { 1500 };
-    let config = json!({
-        "cniVersion": "1.0.0", "name": node.name, "type": "bridge", "mtu": mtu,
-        "isDefaultGateway": true, "hairpinMode": true,
-        "ipam": {"type": "host-local", "subnet": cidr, "dataDir": "/run/cni"},
-    });
-    let config = File::open(lab.write("cni.json", &config.to_string())?)?;
-    let plugins = &lab.tools.cni_plugins;
-    let mut command = node.command(plugins.join("bridge"));
-    command.envs([("CNI_COMMAND", "ADD"), ("CNI_IFNAME", "eth0")]);
-    command.env("CNI_CONTAINERID", &pod.host.name);
-    command.env("CNI_NETNS", pod.host.netns().path());
-    command.env("CNI_ARGS", format!("IgnoreUnknown=1;IP={}", pod.ip));
-    let result = command.env("CNI_PATH", plugins).stdin(config).output()?;
-    ensure!(
-        result.status.success(),
-        "the bridge plugin failed: {}",
-        String::from_utf8_lossy(&result.stdout)
-    );
-    Ok(())
+    let ipam = json!({"type": "host-local", "subnet": cidr, "dataDir": "/run/cni"});
+    let mut config = network::bridge(&node.name, &ipam);
+    config["mtu"] = json!(if underlay.routed { 1450 } else { 1500 });
+    let pod = CniPod {
+        name: pod.host.name.clone(),
+        node: node.netns(),
+        netns: pod.host.netns(),
+        arguments: format!("IgnoreUnknown=1;IP={}", pod.ip),
+    };
+    pod.call(&lab.tools.cni_plugins, "ADD", &config).map(drop)
 }
 
 /// The address that a rule of `iptables -S` matches, if it is a numbered Service's.

@@ -83,10 +83,7 @@ pub(super) fn enter(
     cgroup::remove(&cgroup)?;
     fs::remove_dir_all(dir)?;
     fs::create_dir(dir)?;
-    if !Path::new("/proc/sys/net/bridge").exists() {
-        quiet(Command::new("modprobe").arg("br_netfilter"))
-            .context("kube-proxy on a bridge needs br_netfilter")?;
-    }
+    crate::stock::network::load_bridge_netfilter()?;
     let status = Command::new("setpriv")
         .args(["--pdeathsig", "KILL", "unshare", "--net", "--pid"])
         .args(["--kill-child", "--mount-proc", "sh", "-ec", INIT, "sh"])
