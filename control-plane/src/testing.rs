@@ -1,18 +1,19 @@
 //! An API over a store in a temporary directory, for tests of this crate.
 
+#[path = "../../tests/harness/api.rs"]
+mod api;
+
 use std::sync::Arc;
 
 use pintle_api::auth::UserInfo;
-use pintle_api::clock::SystemClock;
 use pintle_api::config::ApiConfig;
 use pintle_api::storage::encryption::Keyring;
 use pintle_apiserver::ApiServer;
 use pintle_client::Client;
-use pintle_kube_types::balancing::Forwarding;
 use pintle_pki::service_account::ServiceAccountTokens;
 use pintle_session::Sessions;
 use pintle_session::node_keys::{NodeKeys, Servers};
-use pintle_store::{Store, StoreConfig};
+use pintle_store::Store;
 
 use crate::identity::{BoundTokenVerifier, Minter};
 use crate::run::version;
@@ -27,39 +28,19 @@ pub(crate) struct TestApi {
 impl TestApi {
     pub(crate) async fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(StoreConfig {
-            data_dir: directory.path().join("store"),
-            ..StoreConfig::default()
-        })
-        .await
-        .unwrap();
+        let store = api::open_store(&directory.path().join("store")).await;
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let tokens = Arc::new(ServiceAccountTokens::new("cluster.local", &key).unwrap());
         let server = Box::pin(ApiServer::build(ApiConfig {
-            components: pintle_supervisor::Registry::default(),
-            store: store.clone().into(),
-            keyring: Keyring::default(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            file_protections: pintle_kube_types::cluster_config::Protections::default(),
-            node_ports: (30000, 32767),
-            cluster_domain: "cluster.local".to_owned(),
-            port: 6443,
             authenticator: Arc::new(BoundTokenVerifier::new(
                 Arc::clone(&tokens),
                 store.clone().into(),
                 Keyring::default(),
             ))
             .authenticator(),
-            jwt: pintle_api::auth::jwt::JwtAuthenticators::default(),
             token_issuer: Arc::new(Minter(tokens)),
-            front_proxy: pintle_api::auth::front_proxy::FrontProxy::derive(b"secret", "").unwrap(),
-            node_proxy: Arc::new(Sessions::default()),
-            usual_forwarding: Forwarding::default(),
-            cluster_dns: None,
-            audit: None,
             version: version(None),
-            clock: Arc::new(SystemClock),
+            ..api::config(&store, Arc::new(Sessions::default()))
         }))
         .await
         .unwrap();

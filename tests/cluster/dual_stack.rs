@@ -11,7 +11,7 @@ use pintle_lab::Verdict::Blocked;
 use pintle_lab::{Netns, Probe};
 
 use crate::harness::maps;
-use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
+use crate::harness::node::{Node, Start as _, busybox_pod, cluster, lan, run, text};
 use crate::joining::page;
 use crate::services::{
     ASKED, BRIEF, answers, names, pages, place_of, set_sources, shares, turns, turns_of_pod,
@@ -138,21 +138,10 @@ spec:
 ";
 
 fn start_pod(server: &Node, name: &str, node: &str, host_port: u16) {
-    let pod = serde_json::json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": name, "labels": {"app": name, "serves": "pages"}},
-        "spec": {
-            "nodeName": node,
-            "terminationGracePeriodSeconds": 0,
-            "containers": [{
-                "name": "main",
-                "image": "busybox:1.36",
-                "ports": [{"containerPort": 80, "hostPort": host_port}],
-                "command": ["sh", "-c", WORK],
-            }],
-        },
-    });
+    let metadata = serde_json::json!({"name": name, "labels": {"app": name, "serves": "pages"}});
+    let mut pod = busybox_pod(&metadata, node, WORK);
+    pod["spec"]["containers"][0]["ports"] =
+        serde_json::json!([{"containerPort": 80, "hostPort": host_port}]);
     server.create(&pod);
 }
 

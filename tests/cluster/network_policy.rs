@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use pintle_lab::Verdict::{Blocked, Passed};
 use pintle_lab::{Netns, Probe};
 
-use crate::harness::node::{Node, Start as _, cluster, lan, text};
+use crate::harness::node::{Node, Start as _, busybox_pod, cluster, lan, text};
 use crate::harness::{http, maps};
 use crate::traffic::{DATAGRAMS, STREAMS, Traffic, in_vain};
 
@@ -121,24 +121,14 @@ spec: {podSelector: {}, policyTypes: [Ingress, Egress]}
 ";
 
 fn start_pod(server: &Node, (name, namespace, app, node): (&str, &str, &str, &str), work: &str) {
-    let pod = serde_json::json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": name, "namespace": namespace, "labels": {"app": app}},
-        "spec": {
-            "nodeName": node,
-            "terminationGracePeriodSeconds": 0,
-            "containers": [{
-                "name": "main",
-                "image": "busybox:1.36",
-                "ports": [{"name": "http", "containerPort": 80}],
-                "command": ["sh", "-c", work],
-                "readinessProbe": {
-                    "httpGet": {"port": "http"}, "periodSeconds": 1, "failureThreshold": 1,
-                    "timeoutSeconds": 30,
-                },
-            }],
-        },
+    let metadata =
+        serde_json::json!({"name": name, "namespace": namespace, "labels": {"app": app}});
+    let mut pod = busybox_pod(&metadata, node, work);
+    pod["spec"]["containers"][0]["ports"] =
+        serde_json::json!([{"name": "http", "containerPort": 80}]);
+    pod["spec"]["containers"][0]["readinessProbe"] = serde_json::json!({
+        "httpGet": {"port": "http"}, "periodSeconds": 1, "failureThreshold": 1,
+        "timeoutSeconds": 30,
     });
     server.create(&pod);
 }

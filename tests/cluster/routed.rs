@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use pintle_lab::{Machine, Nic};
 use serde_json::{Value, json};
 
-use crate::harness::node::{Node, Start as _, cluster, lan, text};
+use crate::harness::node::{Node, Start as _, busybox_pod, cluster, lan, text};
 use crate::joining::page;
 
 /// A page of many full packets, which ends in the pod's name.
@@ -42,16 +42,8 @@ spec:
 ";
 
 fn start_pod(server: &Node, name: &str, node: &str, annotations: &Value) {
-    let pod = json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": name, "labels": {"app": name}, "annotations": annotations},
-        "spec": {
-            "nodeName": node,
-            "terminationGracePeriodSeconds": 0,
-            "containers": [{"name": "main", "image": "busybox:1.36", "command": ["sh", "-c", WORK]}],
-        },
-    });
+    let metadata = json!({"name": name, "labels": {"app": name}, "annotations": annotations});
+    let pod = busybox_pod(&metadata, node, WORK);
     server.create(&pod);
 }
 

@@ -10,7 +10,7 @@ use pintle_lab::{Netns, Probe};
 use serde_json::{Value, json};
 
 use crate::departures::Client;
-use crate::harness::node::{Node, PATIENCE, lan, run, text};
+use crate::harness::node::{Node, PATIENCE, busybox_pod, lan, run, text};
 use crate::services::{names, place_of};
 use crate::virtual_machine::{CONFIG, answer_datagrams};
 
@@ -128,23 +128,11 @@ pub(crate) fn start_pod(server: &Node, [name, app, node]: [&str; 3], port: u16, 
         "mkdir /a /b; echo {name} > /a/index.html; echo {name}-b > /b/index.html; \
          httpd -p {next} -h /b; exec httpd -f -p {port} -h /a"
     );
-    let mut pod = json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": name, "labels": {"app": app, "name": name}},
-        "spec": {
-            "nodeName": node,
-            "terminationGracePeriodSeconds": 0,
-            "containers": [{
-                "name": "main",
-                "image": "busybox:1.36",
-                "ports": [
-                    {"name": "http", "containerPort": port}, {"name": "other", "containerPort": next},
-                ],
-                "command": ["sh", "-c", work],
-            }],
-        },
-    });
+    let metadata = json!({"name": name, "labels": {"app": app, "name": name}});
+    let mut pod = busybox_pod(&metadata, node, &work);
+    pod["spec"]["containers"][0]["ports"] = json!([
+        {"name": "http", "containerPort": port}, {"name": "other", "containerPort": next},
+    ]);
     let Value::Object(more) = more else {
         panic!("{more}");
     };

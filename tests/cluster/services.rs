@@ -17,7 +17,7 @@ use pintle_lab::Verdict::Blocked;
 use pintle_lab::{Lan, Netns, Probe};
 
 use crate::harness::maps;
-use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
+use crate::harness::node::{Node, Start as _, busybox_pod, cluster, lan, run, text};
 use crate::joining::page;
 use crate::virtual_machine::datagram;
 
@@ -252,21 +252,9 @@ spec:
 
 /// A pod that answers with its name, on that node.
 fn start_pod(server: &Node, name: &str, node: &str) {
-    let pod = serde_json::json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": name, "labels": {"app": "echo"}},
-        "spec": {
-            "nodeName": node,
-            "terminationGracePeriodSeconds": 0,
-            "containers": [{
-                "name": "main",
-                "image": "busybox:1.36",
-                "ports": [{"containerPort": 80, "hostPort": HOST_PORT + u16::from(name.as_bytes()[0])}],
-                "command": ["sh", "-c", WORK],
-            }],
-        },
-    });
+    let metadata = serde_json::json!({"name": name, "labels": {"app": "echo"}});
+    let mut pod = busybox_pod(&metadata, node, WORK);
+    pod["spec"]["containers"][0]["ports"] = serde_json::json!([{"containerPort": 80, "hostPort": HOST_PORT + u16::from(name.as_bytes()[0])}]);
     server.create(&pod);
 }
 

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::process::{Child, Stdio};
 
 use crate::harness::http;
-use crate::harness::node::{Node, Start as _, cluster, lan, text};
+use crate::harness::node::{Node, Start as _, busybox_pod, cluster, lan, text};
 use crate::servers::vote;
 
 /// More than fits into the buffers on the way.
@@ -19,20 +19,8 @@ pub(crate) fn start_pod(server: &Node) {
         "echo hello from {name}; mkdir /www; echo page of {name} > /www/index.html; \
          httpd -p 80 -h /www; while sleep 0.2; do echo tick; done"
     );
-    let pod = serde_json::json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": format!("on-{name}")},
-        "spec": {
-            "nodeName": name,
-            "terminationGracePeriodSeconds": 0,
-            "containers": [{
-                "name": "main",
-                "image": "busybox:1.36",
-                "command": ["sh", "-c", work],
-            }],
-        },
-    });
+    let metadata = serde_json::json!({"name": format!("on-{name}")});
+    let pod = busybox_pod(&metadata, name, &work);
     server.create(&pod);
 }
 

@@ -38,13 +38,6 @@ pub fn entries(pins: &Path) -> BTreeMap<&'static str, usize> {
     ])
 }
 
-/// UDP sockets that are remembered with the endpoint of a Service.
-pub fn datagram_flows(pins: &Path) -> usize {
-    let maps = [map::UDP_FLOWS, map::CONNECTED];
-    let counts = maps.map(|name| count::<UdpFlowKey, Backend>(pins, name));
-    counts.iter().sum()
-}
-
 /// The reasons for which a NetworkPolicy drops a packet.
 pub const POLICY: &[Reason] = &[
     Reason::PolicyIngress,

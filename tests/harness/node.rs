@@ -778,6 +778,15 @@ pub fn has_cni_plugins() -> bool {
         && pintle_needs::programs(&["iptables"])
 }
 
+/// A pod on a node, whose container `main` runs a script in busybox and ends without a grace period.
+pub fn busybox_pod(metadata: &serde_json::Value, node: &str, script: &str) -> serde_json::Value {
+    serde_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {
+        "nodeName": node,
+        "terminationGracePeriodSeconds": 0,
+        "containers": [{"name": "main", "image": "busybox:1.36", "command": ["sh", "-c", script]}],
+    }})
+}
+
 /// Runs a command that must succeed and gives its output.
 pub fn run(command: &mut Command) -> String {
     let out = command

@@ -45,6 +45,8 @@ mod discovery;
 mod evictions;
 mod exhaustion;
 mod fencing;
+#[path = "../../../tests/harness/api.rs"]
+mod fixture;
 mod flow_control;
 mod gangs;
 mod https;
@@ -167,12 +169,7 @@ struct Answer {
 impl Api {
     async fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(StoreConfig {
-            data_dir: directory.path().to_owned(),
-            ..StoreConfig::default()
-        })
-        .await
-        .unwrap();
+        let store = fixture::open_store(directory.path()).await;
         let api = Self {
             server: Self::serve(&store).await,
             store,
@@ -190,35 +187,9 @@ impl Api {
 
     async fn serve(store: &Store) -> ApiServer {
         let server = ApiServer::build(ApiConfig {
-            components: pintle_supervisor::Registry::default(),
-            store: store.clone().into(),
-            keyring: pintle_api::storage::encryption::Keyring::default(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            file_protections: pintle_kube_types::cluster_config::Protections::default(),
-            node_ports: (30000, 32767),
-            cluster_domain: "cluster.local".to_owned(),
-            port: 6443,
             authenticator: Arc::new(HeaderUser),
-            jwt: pintle_api::auth::jwt::JwtAuthenticators::default(),
             token_issuer: Arc::new(Issuer),
-            front_proxy: FrontProxy::derive(b"secret", "the cluster CA").unwrap(),
-            node_proxy: Arc::new(Nodes),
-            usual_forwarding: Forwarding::default(),
-            cluster_dns: None,
-            audit: None,
-            version: VersionInfo {
-                major: "1".to_owned(),
-                minor: pintle_kube_types::version::MINOR.to_owned(),
-                git_version: pintle_kube_types::version::GIT_VERSION.to_owned(),
-                git_commit: String::new(),
-                git_tree_state: "clean".to_owned(),
-                build_date: String::new(),
-                go_version: String::new(),
-                compiler: String::new(),
-                platform: "linux/amd64".to_owned(),
-            },
-            clock: Arc::new(SystemClock),
+            ..fixture::config(store, Arc::new(Nodes))
         });
         let server = server.await.unwrap();
         let address = "192.0.2.1".parse().unwrap();

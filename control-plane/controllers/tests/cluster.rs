@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use http::request::Parts;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
 };
@@ -27,11 +26,7 @@ use k8s_openapi::api::resource::v1::{DeviceTaintRule, ResourceClaim};
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
-use pintle_api::auth::authenticate::{
-    Authenticate, IssuedToken, PeerCertificate, TokenIssuer, TokenSpec,
-};
-use pintle_api::clock::SystemClock;
-use pintle_api::config::{ApiConfig, VersionInfo};
+use pintle_api::config::ApiConfig;
 use pintle_api::storage::fence::Fence;
 use pintle_api::stream::{NodeProxy, NodeStream};
 use pintle_apiserver::ApiServer;
@@ -40,15 +35,16 @@ use pintle_client::{
 };
 use pintle_controllers::{ControllersConfig, NodeLife};
 use pintle_kube_types::Status;
-use pintle_kube_types::balancing::Forwarding;
 use pintle_proto::node::open_stream::Target;
 use pintle_scheduler::SchedulerConfig;
-use pintle_store::{Store, StoreConfig};
+use pintle_store::Store;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+#[path = "../../../tests/harness/api.rs"]
+mod api;
 #[path = "cluster/apps.rs"]
 mod apps;
 #[path = "cluster/autoscaling.rs"]
@@ -112,18 +108,6 @@ mod work;
 
 struct Nobody;
 
-impl Authenticate for Nobody {
-    fn authenticate(&self, _: &Parts, _: Option<&PeerCertificate>) -> Result<UserInfo, Status> {
-        Err(Status::unauthorized())
-    }
-}
-
-impl TokenIssuer for Nobody {
-    fn issue(&self, _: &TokenSpec) -> Result<IssuedToken, Status> {
-        Err(Status::unauthorized())
-    }
-}
-
 #[async_trait]
 impl NodeProxy for Nobody {
     async fn open(&self, node: &str, _: Target) -> Result<NodeStream, Status> {
@@ -160,43 +144,11 @@ impl Cluster {
 
     async fn start_with(node_life: NodeLife) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(StoreConfig {
-            data_dir: directory.path().to_owned(),
-            ..StoreConfig::default()
-        })
-        .await
-        .unwrap();
+        let store = api::open_store(directory.path()).await;
         let election = Election::new(store.clone().into());
         let server = Box::pin(ApiServer::build(ApiConfig {
-            components: pintle_supervisor::Registry::default(),
-            store: store.into(),
             keyring: vec![migration::root_key()].into(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            file_protections: pintle_kube_types::cluster_config::Protections::default(),
-            node_ports: (30000, 32767),
-            cluster_domain: "cluster.local".to_owned(),
-            port: 6443,
-            authenticator: Arc::new(Nobody),
-            jwt: pintle_api::auth::jwt::JwtAuthenticators::default(),
-            token_issuer: Arc::new(Nobody),
-            front_proxy: pintle_api::auth::front_proxy::FrontProxy::derive(b"secret", "").unwrap(),
-            node_proxy: Arc::new(Nobody),
-            usual_forwarding: Forwarding::default(),
-            cluster_dns: None,
-            audit: None,
-            version: VersionInfo {
-                major: "1".to_owned(),
-                minor: pintle_kube_types::version::MINOR.to_owned(),
-                git_version: pintle_kube_types::version::GIT_VERSION.to_owned(),
-                git_commit: String::new(),
-                git_tree_state: String::new(),
-                build_date: String::new(),
-                go_version: String::new(),
-                compiler: String::new(),
-                platform: String::new(),
-            },
-            clock: Arc::new(SystemClock),
+            ..api::config(&store, Arc::new(Nobody))
         }))
         .await
         .unwrap();

@@ -139,6 +139,11 @@ struct Session {
 }
 
 impl Session {
+    /// Opens a session that resumes nothing.
+    async fn start(channel: &Channel, control_plane: &ControlPlane) -> Self {
+        Self::open(channel, hello(control_plane, 0)).await.unwrap()
+    }
+
     async fn open(channel: &Channel, hello: Hello) -> Result<Self, tonic::Status> {
         let (requests, receiver) = mpsc::channel(8);
         let hello = AgentMessage {
@@ -392,9 +397,7 @@ async fn a_node_hears_of_the_others() {
     let server = Server::start(dir.path(), [78, 5]).await;
     let control_plane = &server.control_plane;
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     let admin = control_plane.client(UserInfo::apiserver());
     let peer: Node = json(json!({"metadata": {"name": "node-b"},
         "spec": {"podCIDR": "127.78.5.128/25", "podCIDRs": ["127.78.5.128/25"]},
@@ -439,9 +442,7 @@ async fn a_node_hears_of_pods_and_namespaces_while_there_are_policies() {
     let server = Server::start(dir.path(), [78, 7]).await;
     let control_plane = &server.control_plane;
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     let uid = node_with_pod(control_plane, &mut session).await;
     session.call(status_of(&uid, "Running")).await.unwrap();
     let admin = control_plane.client(UserInfo::apiserver());
@@ -488,9 +489,7 @@ async fn a_node_joins_hears_of_its_pods_and_reports() {
     let refused = Session::open(&channel, other).await.err().unwrap();
     assert_eq!(refused.code(), tonic::Code::PermissionDenied);
 
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     let service = session
         .change(Resource::Service, "default/kubernetes")
         .await;
@@ -563,9 +562,7 @@ async fn a_broken_session_resumes_with_the_difference() {
     let server = Server::start(dir.path(), [78, 2]).await;
     let control_plane = &server.control_plane;
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     assert!(!session.resumed);
     session
         .change(Resource::Service, "default/kubernetes")
@@ -608,9 +605,7 @@ async fn what_was_lost_on_the_way_is_sent_again() {
     let server = Server::start(dir.path(), [78, 9]).await;
     let control_plane = &server.control_plane;
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     node_with_pod(control_plane, &mut session).await;
     session.change(Resource::Pod, "default/web").await.unwrap();
     let known = session.last_revision;
@@ -739,9 +734,7 @@ async fn kubectl_reads_logs_and_executes_through_the_agent() {
     let server = Server::start(dir.path(), [78, 3]).await;
     let control_plane = &server.control_plane;
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     let uid = node_with_pod(control_plane, &mut session).await;
     let early = kubectl(dir.path(), &["logs", "web"], &[]).await;
     let early = String::from_utf8_lossy(&early.stderr).into_owned();
@@ -853,9 +846,7 @@ async fn kubectl_forwards_a_port_through_the_agent() {
     let server = Server::start(dir.path(), [78, 4]).await;
     let control_plane = &server.control_plane;
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     let uid = node_with_pod(control_plane, &mut session).await;
     session.call(status_of(&uid, "Running")).await.unwrap();
     forward_port(dir.path(), &mut session, &channel).await;
@@ -908,9 +899,7 @@ async fn a_node_is_reached_through_a_server_it_is_not_connected_to() {
     let other = server.join(other_dir.path(), [78, 7]).await;
     let control_plane = &other.control_plane;
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     let uid = node_with_pod(control_plane, &mut session).await;
     session.call(status_of(&uid, "Running")).await.unwrap();
     log_and_execute(dir.path(), &mut session, &channel).await;
@@ -926,9 +915,7 @@ async fn a_server_that_was_removed_sends_its_agents_away() {
     let other = server.join(other_dir.path(), [78, 13]).await;
     let control_plane = &other.control_plane;
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     let removed = control_plane.member_id().unwrap();
     let members = server.control_plane.membership().unwrap();
     members.remove(removed, false).await.unwrap();

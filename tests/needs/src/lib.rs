@@ -92,6 +92,45 @@ pub fn own_process() -> bool {
     false
 }
 
+/// A directory on a file system of 24 MiB, which also holds the temporary files.
+///
+/// This runs the test of this full name in a child process with a mount namespace of its own, and returns `None` once
+/// it has passed there.
+pub fn small_disk(test: &str) -> Option<PathBuf> {
+    const VARIABLE: &str = "PINTLE_TEST_SMALL_DISK";
+    const MOUNT: &str = r#"mount -t tmpfs -o size=24m none "$TMPDIR" && exec "$@""#;
+    if let Some(directory) = env::var_os(VARIABLE) {
+        return Some(directory.into());
+    }
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let child = Command::new("unshare")
+        .args([
+            "--mount",
+            "--propagation",
+            "private",
+            "sh",
+            "-c",
+            MOUNT,
+            "sh",
+        ])
+        .arg(env::current_exe().expect("/proc is mounted"))
+        .args(["--exact", test, "--nocapture"])
+        .envs([VARIABLE, "TMPDIR"].map(|name| (name, directory.path())))
+        .output();
+    let Ok(child) = child else {
+        skip("needs unshare (Debian: util-linux)");
+        return None;
+    };
+    let [stdout, stderr] = [&child.stdout, &child.stderr].map(|text| String::from_utf8_lossy(text));
+    if check(
+        !stderr.contains("unshare: unshare failed"),
+        "needs root for a mount namespace",
+    ) {
+        assert!(stdout.contains("1 passed"), "{stdout}\n{stderr}");
+    }
+    None
+}
+
 /// The name of the calling test, if other tests may run in this process. libtest names each test's thread.
 fn shared_test() -> Option<String> {
     let is_alone = env::args_os().any(|argument| argument == "--exact");

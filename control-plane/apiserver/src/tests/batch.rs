@@ -19,12 +19,7 @@ fn yaml(fields: &str) -> Value {
 }
 
 fn assert_invalid(answer: &Answer, expected: &str) {
-    let message = answer.body["message"].as_str().unwrap_or_default();
-    assert!(
-        answer.code == 422 && message.contains(expected),
-        "{expected}: {}",
-        answer.body
-    );
+    super::rbac::assert_refused(answer, 422, expected);
 }
 
 /// Applies patches of `spec` or `status` in order; each is accepted or gives the expected message.

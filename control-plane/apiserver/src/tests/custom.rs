@@ -1,5 +1,6 @@
 //! Custom resources in one version.
 
+use super::rbac::assert_refused;
 use super::*;
 
 mod strict;
@@ -66,16 +67,6 @@ async fn serving(version: Value) -> Api {
 fn accepted(answer: Answer) -> Value {
     assert!(answer.code < 300, "{}", answer.body);
     answer.body
-}
-
-#[track_caller]
-fn assert_refused(answer: &Answer, code: u16, part: &str) {
-    let message = answer.body["message"].as_str().unwrap_or_default();
-    assert!(
-        answer.code == code && message.contains(part),
-        "{}",
-        answer.body
-    );
 }
 
 fn warnings(answer: &Answer) -> Vec<String> {

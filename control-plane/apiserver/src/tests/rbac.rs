@@ -39,7 +39,7 @@ pub(super) fn assert_refused(answer: &Answer, code: u16, text: &str) {
     let message = answer.body["message"].as_str().unwrap_or_default();
     assert!(
         answer.code == code && message.contains(text),
-        "{}",
+        "expected {code} with {text:?}: {}",
         answer.body
     );
 }

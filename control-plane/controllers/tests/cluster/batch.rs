@@ -10,6 +10,7 @@ use pintle_kube_types::job::{condition, finished};
 use serde_json::{Value, json};
 
 use super::Cluster;
+use super::apps::delete;
 
 const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 
@@ -28,22 +29,6 @@ async fn start_job(spec: Value) -> Cluster {
     let cluster = Cluster::start().await;
     create::<Job>(&cluster, "j", with_template(spec)).await;
     cluster
-}
-
-async fn delete<K: Kind>(
-    cluster: &Cluster,
-    name: &str,
-    propagation_policy: Option<PropagationPolicy>,
-) {
-    let params = DeleteParams {
-        propagation_policy,
-        ..DeleteParams::default()
-    };
-    cluster
-        .client
-        .delete::<K>(Some("default"), name, &params)
-        .await
-        .unwrap();
 }
 
 async fn patch_status<K: Kind>(cluster: &Cluster, name: &str, status: Value) {

@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use pintle_kube_types::device_claims::{self, ENTRY_ANNOTATION, FINALIZER};
 
+use super::apps::delete;
 use super::*;
 
 const TEMPLATE: &str = "resourceClaimTemplateName";
@@ -55,15 +56,6 @@ async fn allocate(cluster: &Cluster, claim: &str, consumers: &[Value]) {
 
 async fn finish(cluster: &Cluster, pod: &str) {
     patch_status::<Pod>(cluster, pod, json!({"status": {"phase": "Succeeded"}})).await;
-}
-
-async fn delete<K: Kind>(cluster: &Cluster, name: &str) {
-    let params = DeleteParams::default();
-    cluster
-        .client
-        .delete::<K>(Some("default"), name, &params)
-        .await
-        .unwrap();
 }
 
 fn claim_of(cluster: &Cluster, pod: &str) -> Option<Arc<ResourceClaim>> {
@@ -124,12 +116,12 @@ async fn each_pod_gets_one_claim_across_changes_of_leader() {
     let first = claim_of(&cluster, "p0").unwrap().metadata.clone();
     assert_eq!(first.labels.unwrap()["a"], "b");
     assert_eq!(first.annotations.unwrap()[ENTRY_ANNOTATION], "main");
-    delete::<ResourceClaim>(&cluster, &first.name.unwrap()).await;
+    delete::<ResourceClaim>(&cluster, &first.name.unwrap(), None).await;
     let is_new = || claim_of(&cluster, "p0").is_some_and(|it| it.metadata.uid != first.uid);
     cluster.until("a replacement", is_new).await;
 
     // As if a leader had died between its two writes, and the template were deleted meanwhile.
-    delete::<ResourceClaimTemplate>(&cluster, "gpu").await;
+    delete::<ResourceClaimTemplate>(&cluster, "gpu", None).await;
     let outdated = json!([{"name": "main", SHARED: "deleted"}]);
     let forget = json!({"status": {"resourceClaimStatuses": outdated, "message": "lost"}});
     patch_status::<Pod>(&cluster, "p1", forget).await;
@@ -138,7 +130,7 @@ async fn each_pod_gets_one_claim_across_changes_of_leader() {
     generated(&cluster, "p1").await;
     assert_eq!(cluster.all::<ResourceClaim>().len(), names.len());
     for name in &names {
-        delete::<Pod>(&cluster, name).await;
+        delete::<Pod>(&cluster, name, None).await;
     }
     no_claims(&cluster).await;
     cluster.stop().await;
@@ -196,7 +188,7 @@ async fn a_shared_claim_follows_the_pods_that_can_use_it() {
     let last = pod(&cluster, "b", SHARED, Some("node1")).await;
     reserved_for(&cluster, &["foreign", "b"]).await;
     allocate(&cluster, "gpu", &[last]).await;
-    delete::<Pod>(&cluster, "b").await;
+    delete::<Pod>(&cluster, "b", None).await;
     let claim = || cluster.get::<ResourceClaim>("default/gpu").unwrap();
     cluster
         .until("no finalizer", || claim().metadata.finalizers.is_none())
@@ -217,12 +209,12 @@ async fn a_deleted_claim_stays_until_its_terminating_pod_has_ended() {
         pod(&cluster, "unbound", SHARED, None).await,
     ];
     allocate(&cluster, "gpu", &pods).await;
-    delete::<ResourceClaim>(&cluster, "gpu").await;
+    delete::<ResourceClaim>(&cluster, "gpu", None).await;
     for name in ["bound", "unbound"] {
         cluster
             .patch::<Pod>(name, json!({"metadata": {"finalizers": ["a.b/c"]}}))
             .await;
-        delete::<Pod>(&cluster, name).await;
+        delete::<Pod>(&cluster, name, None).await;
     }
     reserved_for(&cluster, &["bound"]).await;
     cluster.controllers.cancel();

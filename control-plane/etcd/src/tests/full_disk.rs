@@ -1,7 +1,6 @@
 //! A full disk, as clients hear of it.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use pb::alarm_request::AlarmAction;
@@ -10,16 +9,11 @@ use tonic::{Code, Status};
 
 use super::{PATIENCE, Server, get, put, refused};
 
-/// Tells the process in which temporary files lie on a small disk where that is.
-const SMALL_DISK: &str = "PINTLE_ETCD_SMALL_DISK";
-
 #[tokio::test]
 async fn the_alarm_stands_and_puts_are_refused_while_the_disk_is_full() {
-    let Some(disk) = std::env::var_os(SMALL_DISK) else {
-        return on_a_small_disk(
-            "tests::full_disk::\
-             the_alarm_stands_and_puts_are_refused_while_the_disk_is_full",
-        );
+    let name = "tests::full_disk::the_alarm_stands_and_puts_are_refused_while_the_disk_is_full";
+    let Some(disk) = pintle_needs::small_disk(name) else {
+        return;
     };
     let server = Server::start_with(|config| {
         config.reserve_bytes = 4 << 20;
@@ -111,31 +105,4 @@ async fn past_the_quota_only_growth_is_refused() {
 
     server.is_over_quota.send_replace(false);
     server.put("b", "again").await;
-}
-
-/// Runs a test in a process whose temporary files lie on a file system of a few MiB, in a mount
-/// namespace of its own.
-fn on_a_small_disk(test: &str) {
-    let dir = tempfile::tempdir().unwrap();
-    let script = format!(
-        "mount -t tmpfs -o size=24m none {dir} && exec {exe} --exact {test} --nocapture",
-        dir = dir.path().display(),
-        exe = std::env::current_exe().unwrap().display(),
-    );
-    let out = Command::new("unshare")
-        .args(["--mount", "--propagation", "private", "sh", "-c", &script])
-        .env(SMALL_DISK, dir.path())
-        .env("TMPDIR", dir.path())
-        .output();
-    let Ok(out) = out else {
-        pintle_needs::skip("needs unshare (Debian: util-linux)");
-        return;
-    };
-    let stderr = String::from_utf8_lossy(&out.stderr);
-    if stderr.contains("unshare: unshare failed") {
-        pintle_needs::skip("needs root for a mount namespace");
-        return;
-    }
-    let stdout = String::from_utf8_lossy(&out.stdout);
-    assert!(stdout.contains("1 passed"), "{stdout}\n{stderr}");
 }

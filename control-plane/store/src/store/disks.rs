@@ -5,7 +5,6 @@ mod reserve;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,22 +32,15 @@ async fn open_on(
     transport: Arc<dyn Transport>,
     sync_here: bool,
 ) -> Store {
-    let stop = CancellationToken::new();
-    let (stopped, is_stopped) = watch::channel(false);
     let mut group = Group::default();
     if sync_here {
         group.background = Background::Here;
     }
     let disk = Arc::new(disk.clone());
-    let started = Running::start(&config, disk, transport, group, stop, is_stopped).await;
-    let (running, inner) = started.unwrap();
-    tokio::spawn(async move {
-        running.run().await;
-        stopped.send_replace(true);
-    });
-    Store {
-        inner: Arc::new(inner),
-    }
+    let opened = super::simulation::open_on(config, disk, transport, group).await;
+    let (store, life) = opened.unwrap();
+    tokio::spawn(life);
+    store
 }
 
 fn config(dir: &Path, reserve_bytes: u64) -> StoreConfig {
@@ -385,16 +377,13 @@ async fn a_store_that_failed_sleeps() {
     store.shutdown().await;
 }
 
-const SMALL: &str = "PINTLE_STORE_SMALL_DISK";
-
-/// Runs on a file system of a few MiB. Does nothing unless the test below started it.
+/// The real thing: a file system of its own, in a mount namespace of its own.
 #[tokio::test]
-#[ignore = "the child process of a_small_disk_fills_up_and_is_cleared"]
-async fn small_disk_process() {
-    let Some(root) = std::env::var_os(SMALL) else {
+async fn a_small_disk_fills_up_and_is_cleared() {
+    let name = "store::disks::a_small_disk_fills_up_and_is_cleared";
+    let Some(root) = pintle_needs::small_disk(name) else {
         return;
     };
-    let root = Path::new(&root);
     let ballast = root.join("ballast");
     std::fs::write(&ballast, vec![1; 8 << 20]).unwrap();
     let config = || config(&root.join("data"), 2 << 20);
@@ -425,35 +414,4 @@ async fn small_disk_process() {
         assert!(local(&store, &format!("k{at}")).is_some(), "{at}");
     }
     store.shutdown().await;
-}
-
-/// The real thing: a file system of its own, in a mount namespace of its own.
-#[test]
-fn a_small_disk_fills_up_and_is_cleared() {
-    on_a_small_disk("small_disk_process");
-}
-
-fn on_a_small_disk(test: &str) {
-    let dir = tempfile::tempdir().unwrap();
-    let script = format!(
-        "mount -t tmpfs -o size=24m none {dir} && exec {exe} --exact \
-         store::disks::{test} --include-ignored --nocapture --test-threads=1",
-        dir = dir.path().display(),
-        exe = std::env::current_exe().unwrap().display(),
-    );
-    let out = Command::new("unshare")
-        .args(["--mount", "--propagation", "private", "sh", "-c", &script])
-        .env(SMALL, dir.path())
-        .output();
-    let Ok(out) = out else {
-        pintle_needs::skip("needs unshare (Debian: util-linux)");
-        return;
-    };
-    let stderr = String::from_utf8_lossy(&out.stderr);
-    if stderr.contains("unshare: unshare failed") {
-        pintle_needs::skip("needs root for a mount namespace");
-        return;
-    }
-    let stdout = String::from_utf8_lossy(&out.stdout);
-    assert!(stdout.contains("1 passed"), "{stdout}\n{stderr}");
 }

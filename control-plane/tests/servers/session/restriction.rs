@@ -12,9 +12,7 @@ async fn a_session_chooses_neither_its_pod_cidr_nor_its_pods_claims() {
     let server = Server::start(dir.path(), [78, 51]).await;
     let control_plane = &server.control_plane;
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     let node = |spec| json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node-a"}, "spec": spec});
     let register = |node: &serde_json::Value| {
         Body::RegisterNode(RegisterNode {

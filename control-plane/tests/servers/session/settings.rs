@@ -131,9 +131,7 @@ async fn reports_are_stored_as_the_released_annotations() {
     let control_plane = &server.control_plane;
     let admin = control_plane.client(UserInfo::apiserver());
     let channel = join(control_plane, "node-a").await;
-    let mut session = Session::open(&channel, hello(control_plane, 0))
-        .await
-        .unwrap();
+    let mut session = Session::start(&channel, control_plane).await;
     node_with_pod(control_plane, &mut session).await;
     let stored = async |name: &str| {
         let node = admin.get::<Node>(None, "node-a").await.unwrap();

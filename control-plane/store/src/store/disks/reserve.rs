@@ -17,10 +17,10 @@ async fn write(store: &Store, key: &str, priority: Priority) -> Result<(), Store
 
 #[tokio::test]
 async fn cleanup_has_room_beside_a_writer_that_takes_every_free_block() {
-    let Some(root) = std::env::var_os(SMALL) else {
-        return on_a_small_disk(
-            "reserve::cleanup_has_room_beside_a_writer_that_takes_every_free_block",
-        );
+    let name =
+        "store::disks::reserve::cleanup_has_room_beside_a_writer_that_takes_every_free_block";
+    let Some(root) = pintle_needs::small_disk(name) else {
+        return;
     };
     let root = Path::new(&root);
     let open = async || {
@@ -101,8 +101,9 @@ async fn full_followers_that_the_quorum_needs_keep_their_reserve() {
 
 #[tokio::test]
 async fn a_disk_that_the_store_filled_is_freed_by_deletions() {
-    let Some(root) = std::env::var_os(SMALL) else {
-        return on_a_small_disk("reserve::a_disk_that_the_store_filled_is_freed_by_deletions");
+    let name = "store::disks::reserve::a_disk_that_the_store_filled_is_freed_by_deletions";
+    let Some(root) = pintle_needs::small_disk(name) else {
+        return;
     };
     let config = StoreConfig {
         segment_bytes: 512 << 10,
@@ -139,8 +140,9 @@ async fn a_disk_that_the_store_filled_is_freed_by_deletions() {
 
 #[tokio::test]
 async fn writes_that_outrun_the_checkpoints_leave_room_for_one() {
-    let Some(root) = std::env::var_os(SMALL) else {
-        return on_a_small_disk("reserve::writes_that_outrun_the_checkpoints_leave_room_for_one");
+    let name = "store::disks::reserve::writes_that_outrun_the_checkpoints_leave_room_for_one";
+    let Some(root) = pintle_needs::small_disk(name) else {
+        return;
     };
     // Until a checkpoint, redb keeps the flushed pages in memory.
     let config = StoreConfig {
