@@ -20,20 +20,13 @@ struct Container {
 }
 
 impl Container {
-    fn new(node: &Node, id: &str) -> Self {
-        let process = Command::new("unshare")
-            .args(["--net", "sleep", "infinity"])
-            .spawn()
-            .expect("unshare runs");
-        let container = Self {
+    fn new(id: &str) -> Self {
+        let netns = pintle_lab::Netns::bare().unwrap();
+        let process = netns.run(|| Command::new("sleep").arg("infinity").spawn());
+        Self {
             id: id.to_owned(),
-            process,
-        };
-        let own = fs::read_link("/proc/thread-self/ns/net").expect("a namespace");
-        node.wait("a namespace of its own", |_| {
-            fs::read_link(container.netns()).is_ok_and(|other| other != own)
-        });
-        container
+            process: process.expect("sleep runs"),
+        }
     }
 
     fn netns(&self) -> String {
@@ -224,7 +217,7 @@ fn containers_of_another_runtime_are_on_the_pod_network() {
     };
     assert_eq!(status(&plugin), Ok(Value::Null));
 
-    let [a, b] = ["a", "b"].map(|id| Container::new(&node, id));
+    let [a, b] = ["a", "b"].map(|id| Container::new(id));
     assert_eq!(plugin.call("DEL", &a), Ok(Value::Null), "never added");
     let both = [&a, &b].map(|it| plugin.start("ADD", Some(it), &plugin.config));
     let [a_result, b_result] = both.map(|it| answer(it.wait_with_output()).unwrap());
@@ -265,7 +258,7 @@ fn containers_of_another_runtime_are_on_the_pod_network() {
     node.signal(Signal::SIGKILL);
     assert_eq!(a.ask(&web).as_deref(), Some("pod"), "no agent");
     assert_eq!(status(&plugin), Err(50));
-    let c = Container::new(&node, "c");
+    let c = Container::new("c");
     assert_eq!(plugin.call("ADD", &c), Err(11));
     assert_eq!(plugin.call("DEL", &b), Ok(Value::Null));
     assert_eq!(plugin.call("DEL", &b), Ok(Value::Null), "twice");
@@ -317,7 +310,7 @@ fn whoever_dies_while_a_container_is_connected_nothing_is_left() {
     let plugin = Plugin::install(&node);
     let empty = kept(&node);
     for round in 0..12_u64 {
-        let container = Container::new(&node, &format!("c{round}"));
+        let container = Container::new(&format!("c{round}"));
         let mut add = plugin.start("ADD", Some(&container), &plugin.config);
         std::thread::park_timeout(Duration::from_millis(3 * round));
         if round % 3 == 0 {
@@ -348,7 +341,7 @@ fn status_responds_while_an_address_lease_waits_for_the_disk() {
     };
     node.machine().disk().use_ext4(300).unwrap();
     node.up();
-    let (plugin, container) = (Plugin::install(&node), Container::new(&node, "guest"));
+    let (plugin, container) = (Plugin::install(&node), Container::new("guest"));
     let status = || node.pintle(&["status"]).output().unwrap();
     node.wait("a healthy node", |_| status().status.success());
 

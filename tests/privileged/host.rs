@@ -78,7 +78,7 @@ fn not_root() {
     fs::create_dir(&data).expect("created");
     fs::set_permissions(data, fs::Permissions::from_mode(0o700)).expect("closed to others");
     let report = in_thread(move || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
+        pintle_lab::Netns::bare().unwrap().enter().unwrap();
         Report::of(nowhere.pintle(&binary, "check").uid(NOBODY).gid(NOBODY))
     });
     for name in ["kernel", "disk", "firewall"] {
@@ -157,7 +157,7 @@ fn assert_refused_without(call: i64, errno: i32, persona: &'static [&str], words
     let program = BpfProgram::try_from(filter).expect("a program");
     // A filter is the thread's, and of what the thread starts.
     let output = in_thread(move || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
+        pintle_lab::Netns::bare().unwrap().enter().unwrap();
         seccompiler::apply_filter(&program).expect("applied");
         let report = Report::of(&mut nowhere.pintle(&pintle_binary(), "check"));
         report.has("kernel", "failed", "CONFIG_");

@@ -4,7 +4,6 @@ use std::fs;
 use std::net::TcpListener;
 use std::process::Command;
 
-use nix::sched::{CloneFlags, unshare};
 use pintle_lab::Wait;
 
 use crate::harness::node::pintle_binary;
@@ -66,16 +65,9 @@ fn no_proxy_exempts_a_bucket_and_an_api_server_by_host_and_port() {
     let Some(()) = pintle_lab::root_or_skip() else {
         return;
     };
-    let in_namespace = std::thread::spawn(|| {
-        unshare(CloneFlags::CLONE_NEWNET).unwrap();
-        let script = format!("ip link set lo up && ip address add {HOST} dev lo");
-        assert!(
-            Command::new("sh")
-                .args(["-c", &script])
-                .status()
-                .unwrap()
-                .success()
-        );
+    let netns = pintle_lab::Netns::new().unwrap();
+    netns.ip(&format!("address add {HOST} dev lo")).unwrap();
+    netns.run(|| {
         for arguments in [
             "backup list --config config",
             "why -A --kubeconfig kubeconfig",
@@ -87,5 +79,4 @@ fn no_proxy_exempts_a_bucket_and_an_api_server_by_host_and_port() {
             );
         }
     });
-    in_namespace.join().unwrap();
 }

@@ -26,10 +26,15 @@ enum Handle {
 impl Netns {
     /// A new namespace with only loopback. The kernel removes it after its last handle, socket and process.
     pub fn new() -> Result<Self> {
-        let netns = on_thread(|| unshare(CloneFlags::CLONE_NEWNET).map(|()| Self::current()))
-            .context("failed to create a network namespace")?;
+        let netns = Self::bare()?;
         netns.ip("link set lo up")?;
         Ok(netns)
+    }
+
+    /// The same with loopback down, as a container runtime creates it.
+    pub fn bare() -> Result<Self> {
+        on_thread(|| unshare(CloneFlags::CLONE_NEWNET).map(|()| Self::current()))
+            .context("failed to create a network namespace")
     }
 
     /// The calling thread's namespace.

@@ -4,7 +4,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use libc::NETLINK_ROUTE;
-use nix::sched::{CloneFlags, unshare};
 use rtnetlink::MulticastGroup;
 use rtnetlink::sys::Socket;
 
@@ -17,7 +16,7 @@ fn isolated() -> Option<Netlink> {
     if !(pintle_needs::root() && pintle_needs::programs(&["ip"])) {
         return None;
     }
-    unshare(CloneFlags::CLONE_NEWNET).unwrap();
+    pintle_lab::Netns::bare().unwrap().enter().unwrap();
     Some(Netlink::open().unwrap())
 }
 

@@ -180,7 +180,6 @@ impl NetworkSlot {
 
 #[cfg(test)]
 mod tests {
-    use nix::sched::{CloneFlags, unshare};
 
     use super::*;
     use crate::network::NetworkConfig;
@@ -209,9 +208,8 @@ mod tests {
             node_ip: None,
             plugins: None,
         };
-        let node = std::thread::spawn(move || {
+        pintle_lab::Netns::bare().unwrap().run(|| {
             // The runtime's threads are born in the same namespace.
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
@@ -225,7 +223,6 @@ mod tests {
                 slot.set(network).await;
             });
         });
-        node.join().unwrap();
         let left: Vec<_> = std::fs::read_dir(&leases)
             .unwrap()
             .map(|entry| entry.unwrap().file_name())

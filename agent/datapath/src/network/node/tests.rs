@@ -25,14 +25,12 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
-use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use nix::sched::{CloneFlags, unshare};
 use pintle_lab::Verdict::{Blocked, Passed};
-use pintle_lab::{Probe, Verdict, Wait};
+use pintle_lab::{Netns, Probe, Verdict, Wait};
 use pintle_view::ClusterChange;
 use pintle_view::journal::Changes;
 
@@ -50,54 +48,78 @@ const INSTANCE: &str = "7e571a9e";
 /// The timeout of an expected success. A [`Probe`] proves a block.
 const WAIT: Duration = Duration::from_secs(30);
 
-type Work = Box<dyn FnOnce() + Send>;
-
-/// A thread that lives in a network namespace of its own and does what it is told.
+/// A namespace of the lab, with the clients and servers of these tests.
 struct Namespace {
+    netns: Netns,
     path: PathBuf,
-    work: mpsc::Sender<Work>,
 }
 
 impl Namespace {
     fn new() -> Self {
-        let (work, todo) = mpsc::channel::<Work>();
-        let (ready, path) = mpsc::channel();
-        thread::spawn(move || {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            let thread = nix::unistd::gettid();
-            let process = std::process::id();
-            ready
-                .send(format!("/proc/{process}/task/{thread}/ns/net"))
-                .unwrap();
-            while let Ok(work) = todo.recv() {
-                work();
-            }
-        });
-        Self {
-            path: PathBuf::from(path.recv().unwrap()),
-            work,
-        }
+        let netns = Netns::bare().unwrap();
+        let path = netns.path().into();
+        Self { netns, path }
     }
 
-    fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let (done, result) = mpsc::channel();
-        self.work
-            .send(Box::new(move || done.send(work()).unwrap()))
-            .unwrap();
-        result.recv().unwrap()
+    fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        self.netns.run(work)
+    }
+
+    /// Runs `work` here, on a runtime of its own.
+    fn block_on<T: Send>(&self, work: impl AsyncFnOnce() -> T + Send) -> T {
+        self.run(|| {
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            runtime.enable_all().build().unwrap().block_on(work())
+        })
+    }
+
+    /// Adds a veth pair that is down, with the MAC addresses of a pod at `address`.
+    fn add_veth(&self, name: &str, other: &Self, peer: &str, address: Ipv4Addr) {
+        let netns = File::open(&other.path).unwrap();
+        let pair = LinkPair {
+            host_name: name,
+            host_mac: host_mac(address),
+            pod_name: peer,
+            pod_mac: pod_mac(address),
+            pod_netns: netns.as_raw_fd(),
+            mtu: 1_500,
+        };
+        self.run(|| Netlink::open().unwrap().add_veth(&pair).unwrap());
+    }
+
+    /// Connects a link of this name to `eth0` of another namespace.
+    fn connect(&self, name: &str, near: Ipv4Addr, other: &Self, far: Ipv4Addr) {
+        self.add_veth(name, other, "eth0", near);
+        self.run(|| connect_outside(&mut Netlink::open().unwrap(), name, near, far));
+        other.run(|| connect_outside(&mut Netlink::open().unwrap(), "eth0", far, near));
     }
 
     /// Answers every connection with the caller's address.
     fn serve(&self, port: u16) {
-        self.run(move || {
-            let listener = TcpListener::bind(("0.0.0.0", port)).unwrap();
-            thread::spawn(move || {
-                while let Ok((mut stream, from)) = listener.accept() {
-                    if stream.write_all(from.ip().to_string().as_bytes()).is_err() {
-                        return;
-                    }
+        self.serve_at((Ipv4Addr::UNSPECIFIED, port).into());
+    }
+
+    fn serve_at(&self, address: SocketAddr) {
+        let listener = self.run(|| TcpListener::bind(address).unwrap());
+        thread::spawn(move || {
+            while let Ok((mut stream, from)) = listener.accept() {
+                if stream.write_all(from.ip().to_string().as_bytes()).is_err() {
+                    return;
                 }
-            });
+            }
+        });
+    }
+
+    /// Answers every datagram with the sender's address.
+    fn serve_datagrams_at(&self, address: SocketAddr) {
+        let socket = self.run(|| UdpSocket::bind(address).unwrap());
+        thread::spawn(move || {
+            while let Ok((_, from)) = socket.recv_from(&mut [0; 8]) {
+                let answer = from.ip().to_string();
+                if socket.send_to(answer.as_bytes(), from).is_err() {
+                    return;
+                }
+            }
         });
     }
 
@@ -315,24 +337,7 @@ fn traffic_out_of_the_cluster_has_the_nodes_address() {
     assert_eq!(node.problem(), None);
     attach(&host, &node, "uid-a", &a);
     let (near, far) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2));
-    let path = outside.path.clone();
-    host.run(move || {
-        let mut netlink = Netlink::open().unwrap();
-        netlink
-            .add_veth(&LinkPair {
-                host_name: "uplink",
-                host_mac: host_mac(near),
-                pod_name: "eth0",
-                pod_mac: pod_mac(near),
-                pod_netns: File::open(path).unwrap().as_raw_fd(),
-                mtu: 1_500,
-            })
-            .unwrap();
-        connect_outside(&mut netlink, "uplink", near, far);
-    });
-    outside.run(move || {
-        connect_outside(&mut Netlink::open().unwrap(), "eth0", far, near);
-    });
+    host.connect("uplink", near, &outside, far);
     outside.serve(80);
     assert_eq!(a.ask((far, 80)).unwrap(), near.to_string());
 
@@ -365,27 +370,10 @@ fn pods_of_two_nodes_reach_each_other_with_their_own_addresses() {
         "10.244.7.0/24".parse().unwrap(),
         "10.244.8.0/24".parse().unwrap(),
     ];
-    let path = hosts[1].path.clone();
-    hosts[0].run(move || {
-        let netns = File::open(path).unwrap();
-        let pair = LinkPair {
-            host_name: "uplink",
-            host_mac: host_mac(addresses[0]),
-            pod_name: "eth0",
-            pod_mac: pod_mac(addresses[0]),
-            pod_netns: netns.as_raw_fd(),
-            mtu: 1_500,
-        };
-        Netlink::open().unwrap().add_veth(&pair).unwrap();
-    });
+    hosts[0].connect("uplink", addresses[0], &hosts[1], addresses[1]);
     let mut nodes = Vec::new();
     let mut pod_addresses = Vec::new();
     for at in 0..2 {
-        let (own, other) = (addresses[at], addresses[1 - at]);
-        hosts[at].run(move || {
-            let name = if at == 0 { "uplink" } else { "eth0" };
-            connect_outside(&mut Netlink::open().unwrap(), name, own, other);
-        });
         let config = NetworkConfig {
             pod_cidr: ranges[at],
             ..config(states[at].path())
@@ -467,23 +455,17 @@ fn a_link_that_comes_back_is_heard_of_and_a_pods_is_not() {
         return;
     }
     let host = Namespace::new();
-    host.run(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
+    host.block_on(async || {
+        let mut monitor = crate::network::LinkMonitor::open(INSTANCE).unwrap();
+        let mut netlink = Netlink::open().unwrap();
+        netlink
+            .add_bridge(&format!("{}x", link_prefix(INSTANCE)))
             .unwrap();
-        runtime.block_on(async {
-            let mut monitor = crate::network::LinkMonitor::open(INSTANCE).unwrap();
-            let mut netlink = Netlink::open().unwrap();
-            netlink
-                .add_bridge(&format!("{}x", link_prefix(INSTANCE)))
-                .unwrap();
-            let heard = tokio::time::timeout(Duration::from_millis(50), monitor.changed());
-            assert!(heard.await.is_err(), "a link of ours");
-            netlink.add_bridge("other").unwrap();
-            let heard = tokio::time::timeout(WAIT, monitor.changed());
-            heard.await.unwrap().unwrap();
-        });
+        let heard = tokio::time::timeout(Duration::from_millis(50), monitor.changed());
+        assert!(heard.await.is_err(), "a link of ours");
+        netlink.add_bridge("other").unwrap();
+        let heard = tokio::time::timeout(WAIT, monitor.changed());
+        heard.await.unwrap().unwrap();
     });
 }
 

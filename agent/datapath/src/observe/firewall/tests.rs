@@ -2,8 +2,6 @@
 
 use std::process::Command;
 
-use nix::sched::{CloneFlags, unshare};
-
 use super::*;
 use crate::iptables::accept;
 use crate::nft::host;
@@ -21,16 +19,13 @@ fn with_rules(rules: &str, test: impl FnOnce() + Send) {
     if !(pintle_needs::root() && pintle_needs::programs(&["ip", "nft", "iptables"])) {
         return;
     }
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            shell(
-                "ip link add pt7e57gw type veth peer name eth0; ip link set eth0 up
-                ip address add 10.244.0.1/32 dev pt7e57gw; ip route add default dev eth0",
-            );
-            shell(rules);
-            test();
-        });
+    pintle_lab::Netns::bare().unwrap().run(|| {
+        shell(
+            "ip link add pt7e57gw type veth peer name eth0; ip link set eth0 up
+            ip address add 10.244.0.1/32 dev pt7e57gw; ip route add default dev eth0",
+        );
+        shell(rules);
+        test();
     });
 }
 

@@ -15,7 +15,6 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ClientIPConfig, SessionAffinityConfig};
-use nix::sched::{CloneFlags, unshare};
 use pintle_ebpf_abi::Connection;
 use pintle_kube_types::balancing::ALGORITHM;
 use pintle_needs::skip;
@@ -209,12 +208,9 @@ fn connections_end_when_their_backend_is_gone() {
         return;
     }
     // A network in which an address can go, and a process by which it is found.
-    unshare(CloneFlags::CLONE_NEWNET).unwrap();
-    let ip = |words: &str| {
-        let status = Command::new("ip").args(words.split(' ')).status().unwrap();
-        assert!(status.success(), "ip {words}");
-    };
-    ip("link set lo up");
+    let netns = pintle_lab::Netns::new().unwrap();
+    netns.enter().unwrap();
+    let ip = |words: &str| drop(netns.ip(words).unwrap());
     let mut process = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
     let port = holding_backend("127.0.0.2", 0);
     let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -1,7 +1,5 @@
 //! Pods, Services and NetworkPolicies over IPv6, on a node that has both families.
 
-use std::net::SocketAddrV6;
-
 use super::uplink::{FAR, NEAR, NODE_PORT, changes, ip, link};
 use super::*;
 use crate::service::Uplink;
@@ -22,30 +20,9 @@ pub(super) fn second(address: Ipv4Addr) -> Ipv6Addr {
 impl Namespace {
     /// Answers every connection and datagram that comes by IPv6 with the caller's address.
     pub(super) fn serve_6(&self, port: u16) {
-        self.run(move || {
-            let any = SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, port, 0, 0);
-            let (listener, socket) = (
-                TcpListener::bind(any).unwrap(),
-                UdpSocket::bind(any).unwrap(),
-            );
-            thread::spawn(move || {
-                while let Ok((mut stream, from)) = listener.accept() {
-                    if stream.write_all(from.ip().to_string().as_bytes()).is_err() {
-                        return;
-                    }
-                }
-            });
-            thread::spawn(move || {
-                while let Ok((_, from)) = socket.recv_from(&mut [0; 8]) {
-                    if socket
-                        .send_to(from.ip().to_string().as_bytes(), from)
-                        .is_err()
-                    {
-                        return;
-                    }
-                }
-            });
-        });
+        let any = (Ipv6Addr::UNSPECIFIED, port).into();
+        self.serve_at(any);
+        self.serve_datagrams_at(any);
     }
 
     fn ask_6(&self, address: Ipv6Addr, port: u16) -> io::Result<String> {

@@ -18,21 +18,8 @@ pub(super) fn connect(
     gateway: Ipv4Addr,
     name: &str,
 ) {
-    let (path, uplink) = (host.path.clone(), name.to_owned());
-    router.run(move || {
-        let mut netlink = Netlink::open().unwrap();
-        let netns = File::open(path).unwrap();
-        let pair = LinkPair {
-            host_name: &uplink,
-            host_mac: host_mac(own),
-            pod_name: "uplink",
-            pod_mac: pod_mac(own),
-            pod_netns: netns.as_raw_fd(),
-            mtu: 1_500,
-        };
-        netlink.add_veth(&pair).unwrap();
-        connect_outside(&mut netlink, &uplink, gateway, own);
-    });
+    router.add_veth(name, host, "uplink", own);
+    router.run(|| connect_outside(&mut Netlink::open().unwrap(), name, gateway, own));
     host.run(move || {
         let mut netlink = Netlink::open().unwrap();
         connect_outside(&mut netlink, "uplink", own, gateway);

@@ -20,39 +20,25 @@ pub(super) fn damage(
     node: &std::sync::Arc<Node>,
     command: &str,
 ) -> BTreeSet<String> {
-    let (node, command) = (node.clone(), command.to_owned());
-    host.run(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        runtime.block_on(async {
-            let mut monitor = DriftMonitor::open(INSTANCE).unwrap();
-            shell(&command);
-            let drift = tokio::time::timeout(WAIT, monitor.next()).await;
-            let repair = node.repair(&drift.expect(&command).unwrap());
-            assert!(repair.errors.is_empty(), "{command}: {repair:?}");
-            repair.restored
-        })
+    host.block_on(async || {
+        let mut monitor = DriftMonitor::open(INSTANCE).unwrap();
+        shell(command);
+        let drift = tokio::time::timeout(WAIT, monitor.next()).await;
+        let repair = node.repair(&drift.expect(command).unwrap());
+        assert!(repair.errors.is_empty(), "{command}: {repair:?}");
+        repair.restored
     })
 }
 
 /// A pass over an intact node reports nothing, and causes no further pass.
 fn check_settled(host: &Namespace, node: &std::sync::Arc<Node>) {
-    let node = node.clone();
-    host.run(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        runtime.block_on(async {
-            let mut monitor = DriftMonitor::open(INSTANCE).unwrap();
-            let repair = node.repair(&Drift::unknown());
-            assert!(repair.restored.is_empty(), "{repair:?}");
-            assert!(repair.errors.is_empty(), "{repair:?}");
-            let drift = tokio::time::timeout(QUIET, monitor.next()).await;
-            assert!(drift.is_err(), "{drift:?}");
-        });
+    host.block_on(async || {
+        let mut monitor = DriftMonitor::open(INSTANCE).unwrap();
+        let repair = node.repair(&Drift::unknown());
+        assert!(repair.restored.is_empty(), "{repair:?}");
+        assert!(repair.errors.is_empty(), "{repair:?}");
+        let drift = tokio::time::timeout(QUIET, monitor.next()).await;
+        assert!(drift.is_err(), "{drift:?}");
     });
 }
 

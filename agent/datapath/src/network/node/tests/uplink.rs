@@ -16,19 +16,7 @@ const BALANCED: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 impl Namespace {
     /// Answers every datagram with the sender's address.
     pub(super) fn serve_datagrams(&self, port: u16) {
-        self.run(move || {
-            let socket = UdpSocket::bind(("0.0.0.0", port)).unwrap();
-            thread::spawn(move || {
-                while let Ok((_, from)) = socket.recv_from(&mut [0; 8]) {
-                    if socket
-                        .send_to(from.ip().to_string().as_bytes(), from)
-                        .is_err()
-                    {
-                        return;
-                    }
-                }
-            });
-        });
+        self.serve_datagrams_at((Ipv4Addr::UNSPECIFIED, port).into());
     }
 
     /// Like [`ask`](Self::ask), always from the same port, which is free again at once.
@@ -72,22 +60,7 @@ impl Namespace {
 
 /// A veth between the node and the world.
 pub(super) fn link(host: &Namespace, outside: &Namespace) {
-    let path = outside.path.clone();
-    host.run(move || {
-        let mut netlink = Netlink::open().unwrap();
-        let netns = File::open(path).unwrap();
-        let pair = LinkPair {
-            host_name: "uplink",
-            host_mac: host_mac(NEAR),
-            pod_name: "eth0",
-            pod_mac: pod_mac(NEAR),
-            pod_netns: netns.as_raw_fd(),
-            mtu: 1_500,
-        };
-        netlink.add_veth(&pair).unwrap();
-        connect_outside(&mut netlink, "uplink", NEAR, FAR);
-    });
-    outside.run(|| connect_outside(&mut Netlink::open().unwrap(), "eth0", FAR, NEAR));
+    host.connect("uplink", NEAR, outside, FAR);
 }
 
 /// A node port with these endpoints, over both protocols.
@@ -208,22 +181,7 @@ fn node_ports_are_at_all_addresses_of_the_node() {
     let (outside, elsewhere) = (Namespace::new(), Namespace::new());
     link(&host, &outside);
     let (near, far) = (Ipv4Addr::new(203, 0, 113, 1), Ipv4Addr::new(203, 0, 113, 2));
-    let path = elsewhere.path.clone();
-    host.run(move || {
-        let mut netlink = Netlink::open().unwrap();
-        let netns = File::open(path).unwrap();
-        let pair = LinkPair {
-            host_name: "second",
-            host_mac: host_mac(near),
-            pod_name: "eth0",
-            pod_mac: pod_mac(near),
-            pod_netns: netns.as_raw_fd(),
-            mtu: 1_500,
-        };
-        netlink.add_veth(&pair).unwrap();
-        connect_outside(&mut netlink, "second", near, far);
-    });
-    elsewhere.run(move || connect_outside(&mut Netlink::open().unwrap(), "eth0", far, near));
+    host.connect("second", near, &elsewhere, far);
     let config = test.config();
     let data_path = host.run(move || DataPath::open(&config).unwrap());
     let node = build(&host, state.path(), Some(data_path.clone()));
@@ -409,20 +367,8 @@ fn what_routers_say_of_a_packet_reaches_its_sender() {
         Namespace::new(),
     );
     link(&host, &router);
-    let path = client.path.clone();
-    router.run(move || {
-        let netns = File::open(path).unwrap();
-        let pair = LinkPair {
-            host_name: "client",
-            host_mac: host_mac(FAR),
-            pod_name: "eth0",
-            pod_mac: pod_mac(FAR),
-            pod_netns: netns.as_raw_fd(),
-            mtu: 1_500,
-        };
-        Netlink::open().unwrap().add_veth(&pair).unwrap();
-        std::fs::write(sysctl_path(FORWARDING), "1").unwrap();
-    });
+    router.add_veth("client", &client, "eth0", FAR);
+    router.run(|| std::fs::write(sysctl_path(FORWARDING), "1").unwrap());
     ip(&router, "link set client up mtu 1300");
     ip(&router, "address add 198.51.100.1/24 dev client");
     ip(&client, "link set eth0 up");

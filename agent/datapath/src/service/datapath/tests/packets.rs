@@ -20,7 +20,6 @@ use std::thread;
 use aya::maps::{Map, RingBuf};
 use aya::programs::{ProgramError, SchedClassifier, TestRun as _, Xdp};
 use aya::{TestRunOptions, TestRunResult};
-use nix::sched::{CloneFlags, unshare};
 use pintle_ebpf_abi::{
     DIRECT, ELSEWHERE, EXTERNAL as EXTERNAL_ADDRESS, FOLLOWED_UNTIL, Flow, FlowEvent, FlowKey,
     HASHED, INSIDE, NODE_ADDRESS, OPENED, OUTSIDE, OWN as OWN_ADDRESS, Pod, REFUSED, Reason,
@@ -254,12 +253,10 @@ struct Programs {
 
 impl Programs {
     fn open(node: &TestNode) -> Self {
-        unshare(CloneFlags::CLONE_NEWNET).unwrap();
-        std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
-        for words in LINK {
-            let status = Command::new("ip").args(words.split(' ')).status().unwrap();
-            assert!(status.success(), "ip {words}");
-        }
+        let netns = pintle_lab::Netns::bare().unwrap();
+        netns.enter().unwrap();
+        netns.sysctl("ipv4/ip_forward", "1").unwrap();
+        netns.ip(&LINK.join("\n")).unwrap();
         let data_path = DataPath::open(&node.config()).unwrap();
         let mut loaded = data_path.inner.loaded.lock();
         for protocol in [TCP, UDP] {
