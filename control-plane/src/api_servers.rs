@@ -557,22 +557,16 @@ mod tests {
 
     /// Waits until the `kubernetes` Service is there, leads to these addresses and says nothing unusual.
     async fn until_it_leads_to(client: &Client, wanted: &[&str]) {
-        let looking = async {
-            loop {
-                let service = client.get::<Service>(Some("default"), "kubernetes").await;
-                let slice = client.get::<EndpointSlice>(Some("default"), "kubernetes");
-                let endpoints = slice.await.unwrap().endpoints.unwrap_or_default();
-                let found: Vec<_> = endpoints.iter().flat_map(|one| &one.addresses).collect();
-                let says = |service: Service| service.metadata.annotations.unwrap_or_default();
-                let is_usual = |service| !says(service).contains_key(USUAL_FORWARDING);
-                if service.is_ok_and(is_usual) && found == wanted {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        let found = tokio::time::timeout(PATIENCE, looking).await;
-        found.unwrap_or_else(|_elapsed| panic!("it does not lead to {wanted:?}"));
+        pintle_wait::within(PATIENCE, &format!("the endpoints {wanted:?}"), async || {
+            let service = client.get::<Service>(Some("default"), "kubernetes").await;
+            let slice = client.get::<EndpointSlice>(Some("default"), "kubernetes");
+            let endpoints = slice.await.unwrap().endpoints.unwrap_or_default();
+            let found: Vec<_> = endpoints.iter().flat_map(|one| &one.addresses).collect();
+            let says = |service: Service| service.metadata.annotations.unwrap_or_default();
+            let is_usual = |service| !says(service).contains_key(USUAL_FORWARDING);
+            service.is_ok_and(is_usual) && found == wanted
+        })
+        .await;
     }
 
     #[tokio::test]
@@ -673,9 +667,7 @@ mod tests {
         let written = announce::write(&store, at(SERVER), lease, &announced, false);
         written.await.unwrap();
         let becomes = async |delay| {
-            while heartbeat_delay(&store, SERVER) != delay {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            pintle_wait::until(|| heartbeat_delay(&store, SERVER) == delay).await;
         };
         let story = async {
             becomes(None).await;

@@ -270,9 +270,8 @@ fn spreads_connections_and_keeps_them(daemon: Daemon) {
             }
         });
     }
-    site.server.wait("three sessions", |it| {
-        it.field("bgpneighbor/tor", "{.status.established}") == "3"
-    });
+    site.server
+        .wait_field("bgpneighbor/tor", "{.status.established}", "3");
     exchange(&streams).unwrap();
     drop(streams);
 

@@ -66,18 +66,12 @@ fn assert_revoked(first: &Node, servers: u8) {
     for number in 1..=servers {
         let line = format!("--server https://{} get --raw /api", api(number));
         says(&refused(leaked(first, &line)), "You must be logged in");
-        first.wait("the new kubeconfig works", |it| {
-            it.try_kubectl(&line).status.success()
-        });
+        first.retry_kubectl(&line);
     }
 }
 
 fn wait_for_session(server: &Node) {
-    server.wait("the worker has a session", |it| {
-        it.try_kubectl("get --raw /api/v1/nodes/worker/proxy/healthz")
-            .status
-            .success()
-    });
+    server.retry_kubectl("get --raw /api/v1/nodes/worker/proxy/healthz");
 }
 
 /// Starts a command and waits for its first line.

@@ -96,11 +96,7 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
     server.enter();
     let range = server.field("node/server1", "{.spec.podCIDR}");
     let address = range.replace(".0/24", ".77");
-    server.wait("the service account", |server| {
-        server
-            .kubectl("get serviceaccounts -o name")
-            .contains("default")
-    });
+    server.wait_output("get serviceaccounts -o name", "default");
     server.create(&pod("web", Some(&address)));
     server.create(&pod("client", None));
     server.kubectl("expose pod web --port=80 --type=NodePort");

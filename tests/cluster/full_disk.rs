@@ -74,9 +74,7 @@ fn deletions_complete_on_a_full_disk_also_after_a_restart() {
         server.kubectl("delete namespace/doomed pod/second --timeout=60s");
     });
     server.kubectl("delete pvc second --timeout=60s");
-    server.wait("writes resume", |it| {
-        it.try_kubectl("create configmap new").status.success()
-    });
+    server.retry_kubectl("create configmap new");
 }
 
 #[test]

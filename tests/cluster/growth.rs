@@ -84,9 +84,7 @@ fn a_server_grows_into_a_cluster_that_survives_its_power_loss() {
                 fs::copy(node.path(file), node.path("kubeconfig")).unwrap();
             }
             ["kubectl", args @ ..] if is_off => {
-                node.wait("the API", |it| {
-                    it.try_kubectl(&args.join(" ")).status.success()
-                });
+                node.retry_kubectl(&args.join(" "));
             }
             ["kubectl", args @ ..] => drop(node.kubectl(&args.join(" "))),
             ["curl", url] => {

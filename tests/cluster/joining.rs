@@ -148,9 +148,7 @@ fn web(server: &Node) -> (String, Vec<(String, String)>) {
     let manifest = workspace().join("tests/manifests/web.yaml");
     server.kubectl(&format!("apply -f {}", manifest.display()));
     server.kubectl("scale deployment web-api --replicas=4");
-    server.wait("four pods are ready", |server| {
-        server.field("deployment/web-api", "{.status.readyReplicas}") == "4"
-    });
+    server.wait_field("deployment/web-api", "{.status.readyReplicas}", "4");
     let nodes = server.fields("pods", "{.items[*].spec.nodeName}");
     let ips = server.fields("pods", "{.items[*].status.podIP}");
     let address = server.field("service/web-api", "{.spec.clusterIP}");

@@ -133,10 +133,7 @@ fn no_container_gets_a_substitute_for_a_late_lease() {
     }
     node.wait_ready("pod/other");
     assert_eq!(node.field("pod/other", "{.status.hostIP}"), "198.18.0.1");
-    node.wait("the container waits", |it| {
-        it.field("pod/exporter", "{..waiting.message}")
-            .contains("the node's address")
-    });
+    node.wait_field_contains("pod/exporter", "{..waiting.message}", "the node's address");
     node.machine()
         .netns()
         .ip("address add 198.18.0.7/24 dev up0")

@@ -40,7 +40,7 @@ spec:
 pub(crate) fn exec(node: &Node, pod: &str, command: &str) {
     node.enter();
     let line = format!("exec {pod} -- {command}");
-    node.wait(&line, |node| node.try_kubectl(&line).status.success());
+    node.retry_kubectl(&line);
 }
 
 pub(crate) fn three(lan: &Lan) -> Vec<Node> {

@@ -94,10 +94,7 @@ fn a_service_is_served_behind_nat_and_takes_no_port_of_the_host() {
         ADDRESSES
     );
     assert!(reaches(&client, &sshd));
-    server.wait("the Event", |it| {
-        it.kubectl("get events --field-selector reason=HostPortInUse")
-            .contains("22/TCP")
-    });
+    server.wait_output("get events --field-selector reason=HostPortInUse", "22/TCP");
     server.apply(RIVAL);
     server.wait("the pod is told", |server| {
         let events = server.kubectl("get events --field-selector reason=AddressInUse");

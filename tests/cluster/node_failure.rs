@@ -124,9 +124,7 @@ fn moves(server: &Node, machine: &Node) {
     }
     server.enter();
     let address = "{.status.addresses[?(@.type==\"InternalIP\")].address}";
-    server.wait("the node has its new address", |server| {
-        server.field("node/node3", address) == "198.18.0.33"
-    });
+    server.wait_field("node/node3", address, "198.18.0.33");
     server.wait("its pods are reached by it", |_| {
         run(Command::new("ip").arg("route")).contains(" via 198.18.0.33 ")
     });

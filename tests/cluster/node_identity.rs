@@ -45,9 +45,7 @@ fn pod(name: &str) -> Value {
 
 fn expect(server: &Node, object: &str, path: &str, value: &str) {
     server.enter();
-    server.wait(&format!("{path} of {object} is {value}"), |it| {
-        it.field(object, path) == value
-    });
+    server.wait_field(object, path, value);
 }
 
 fn run_pod(server: &Node, name: &str, node: &Node) {

@@ -114,7 +114,7 @@ fn a_worker_replaces_the_only_server_and_takes_its_volume() {
         "--kubeconfig {} exec db-0 -- ls /d/mark",
         kubeconfig.display()
     );
-    new.wait("the data", |it| it.try_kubectl(&line).status.success());
+    new.retry_kubectl(&line);
 }
 
 #[test]

@@ -129,9 +129,7 @@ pub(crate) fn reaches(server: &Node, from: &Netns, to: &str, name: &str) {
 
 pub(crate) fn await_event(server: &Node, pod: &str, part: &str) {
     let events = format!("events --field-selector involvedObject.name={pod}");
-    server.wait(&format!("{pod} to report {part}"), |it| {
-        it.field(&events, "{..message}").contains(part)
-    });
+    server.wait_field_contains(&events, "{..message}", part);
 }
 
 pub(crate) fn install(server: &Node, name: &str, script: &str) {
@@ -258,15 +256,9 @@ fn a_shared_network_serves_udp_and_takes_no_address_of_the_cluster() {
     server.kubectl("label namespace tenant pod-security.kubernetes.io/enforce=baseline");
     let mut tenant = pod("tenant", &select(&["198.18.0.52/24"], ""));
     tenant["metadata"]["namespace"] = "tenant".into();
-    server.wait("the ServiceAccount", |it| {
-        it.field("serviceaccounts -n tenant", "{..name}")
-            .contains("default")
-    });
+    server.wait_field_contains("serviceaccounts -n tenant", "{..name}", "default");
     server.apply(&tenant);
-    server.wait("the refusal", |it| {
-        let events = it.field("events -n tenant", "{..message}");
-        events.contains("pintle.io/shared-with")
-    });
+    server.wait_field_contains("events -n tenant", "{..message}", "pintle.io/shared-with");
     server.kubectl("annotate -n kube-system net-attach-def lan pintle.io/shared-with=tenant");
     reaches(&server, client.netns(), "198.18.0.52:80", "tenant");
 }

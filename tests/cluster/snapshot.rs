@@ -109,9 +109,7 @@ fn pods(server: &Node) -> Vec<String> {
 }
 
 fn ready(server: &Node, count: &str) {
-    server.wait("the pods are ready", |server| {
-        server.field("deployment/web-api", "{.status.readyReplicas}") == count
-    });
+    server.wait_field("deployment/web-api", "{.status.readyReplicas}", count);
 }
 
 /// A token of the account `default`, as pods have it.
@@ -299,9 +297,7 @@ fn a_server_goes_on_alone_when_the_others_are_lost() {
     let [mut first, mut second, mut third] = cluster(&lan).servers(3).up();
     first.kubectl("create configmap kept --from-literal=a=1");
     third.enter();
-    third.wait("the third server has it", |third| {
-        third.field("configmap/kept", "{.data.a}") == "1"
-    });
+    third.wait_field("configmap/kept", "{.data.a}", "1");
     let was = members(&third);
 
     // Two are lost, and with them the quorum.

@@ -184,9 +184,7 @@ fn run_on(foreign: &Foreign, before: &Runs) -> Runs {
 fn check_names(server: &Node) {
     for pod in ["asks-0", "asks-1"] {
         server.kubectl(&format!("exec {pod} -- touch /end"));
-        server.wait("the pod has counted", |server| {
-            server.kubectl(&format!("logs {pod}")).contains(" of ")
-        });
+        server.wait_output(&format!("logs {pod}"), " of ");
         let counted = server.kubectl(&format!("logs {pod}"));
         println!("{pod}, by name: {}", counted.trim());
         assert!(

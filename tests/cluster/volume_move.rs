@@ -83,9 +83,7 @@ fn a_volume_moves_under_its_pod_and_a_restored_cluster_does_not_use_the_old_copy
     fs::remove_dir_all(server.path("data/control-plane")).unwrap();
     run(server.pintle(&["snapshot", "restore"]).arg(&snapshot));
     server.start_again();
-    server.wait("the advice", |it| {
-        it.kubectl("get events").contains("--to node2 --adopt")
-    });
+    server.wait_output("get events", "--to node2 --adopt");
     for claim in ["data-db-0", "unused-db-0"] {
         let adopt = ["volume", "move", claim, "--to", "node2", "--adopt"];
         Wait::default()
@@ -99,9 +97,7 @@ fn a_volume_moves_under_its_pod_and_a_restored_cluster_does_not_use_the_old_copy
     server.kubectl(
         r#"patch pvc data-db-0 -p {"spec":{"resources":{"requests":{"storage":"70Mi"}}}}"#,
     );
-    server.wait("the expansion", |it| {
-        it.field("pvc/data-db-0", "{.status.capacity.storage}") == "70Mi"
-    });
+    server.wait_field("pvc/data-db-0", "{.status.capacity.storage}", "70Mi");
 
     // The former node is offline when the claim is deleted.
     worker.signal(Signal::SIGKILL);
@@ -233,18 +229,14 @@ fn a_cancelled_move_stops_no_pod_and_a_snapshot_moves_too() {
     let uid = server.field("pod/db-0", "{.metadata.uid}");
     server.kubectl("create pdb db --selector=app=db --min-available=1");
     let command = server.pintle(&MOVE).stderr(Stdio::piped()).spawn().unwrap();
-    server.wait("the budget", |it| {
-        it.kubectl("get pv -o yaml").contains("--disable-eviction")
-    });
+    server.wait_output("get pv -o yaml", "--disable-eviction");
     server.apply(
         "apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshot
 metadata: {name: db}
 spec: {source: {persistentVolumeClaimName: data-db-0}}",
     );
-    server.wait("the snapshot", |it| {
-        it.field("volumesnapshot/db", "{.status.readyToUse}") == "true"
-    });
+    server.wait_field("volumesnapshot/db", "{.status.readyToUse}", "true");
     says(
         &run(server.pintle(&MOVE).arg("--cancel")),
         "stays on node server1",
@@ -270,9 +262,7 @@ spec:
   resources: {requests: {storage: 64Mi}}
   dataSource: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: db}",
     );
-    server.wait("the restore", |it| {
-        it.field("pvc/copy", "{.status.phase}") == "Bound"
-    });
+    server.wait_field("pvc/copy", "{.status.phase}", "Bound");
     let copy = server.field("pvc/copy", "{.spec.volumeName}");
     assert!(
         worker

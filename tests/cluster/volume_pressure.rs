@@ -50,9 +50,7 @@ fn a_claim_waits_for_room_and_only_the_writer_is_evicted() {
 
     // The volume stays within its size. The eviction may end the command.
     node.try_kubectl("exec writer -- dd if=/dev/zero of=/d/a bs=1M count=458");
-    node.wait("the eviction", |it| {
-        it.field("pod/writer", "{.status.reason}") == "Evicted"
-    });
+    node.wait_field("pod/writer", "{.status.reason}", "Evicted");
     let message = node.field("pod/writer", "{.status.message}");
     assert!(message.contains("The volume of claim writer"), "{message}");
     node.wait("two more rounds", |node| {
@@ -81,9 +79,7 @@ fn a_pod_that_arrives_on_a_full_disk_can_be_deleted_or_starts_once_there_is_room
     for name in ["deleted", "kept"] {
         server.kubectl(&format!("run {name} --image=busybox:1.36 -- sleep 900"));
         let events = format!("get events --field-selector=involvedObject.name={name}");
-        server.wait("the cause", |it| {
-            it.kubectl(&events).contains("No space left")
-        });
+        server.wait_output(&events, "No space left");
     }
     server.kubectl("delete pod deleted --timeout=60s");
     agent.machine().disk().free().unwrap();

@@ -106,9 +106,7 @@ fn without_a_working_device_pod_traffic_is_dropped_in_both_directions() {
     server.wait("the hosts' own traffic", |_| {
         verdicts(&host, &far_host) == [Passed; 2]
     });
-    server.wait("an Event", |it| {
-        it.kubectl("get events -A").contains("WireGuardFailed")
-    });
+    server.wait_output("get events -A", "WireGuardFailed");
     over_infiniband(&server, &worker, &far_host, || {
         server.wait("the hosts' own traffic", |_| {
             verdicts(&host, &far_host) == [Passed; 2]

@@ -569,6 +569,30 @@ impl Node {
         }
     }
 
+    /// Waits until a [field](Self::field) has this value.
+    pub fn wait_field(&self, object: &str, path: &str, value: &str) {
+        let what = format!("{path} of {object} is {value:?}");
+        self.wait(&what, |node| node.field(object, path) == value);
+    }
+
+    /// Waits until a [field](Self::field) contains this text.
+    pub fn wait_field_contains(&self, object: &str, path: &str, part: &str) {
+        let what = format!("{path} of {object} contains {part:?}");
+        self.wait(&what, |node| node.field(object, path).contains(part));
+    }
+
+    /// Waits until the output of [`Self::kubectl`] contains this text.
+    pub fn wait_output(&self, line: &str, part: &str) {
+        let what = format!("`kubectl {line}` prints {part:?}");
+        self.wait(&what, |node| node.kubectl(line).contains(part));
+    }
+
+    /// Repeats kubectl until it succeeds.
+    pub fn retry_kubectl(&self, line: &str) {
+        let what = format!("`kubectl {line}` succeeds");
+        self.wait(&what, |node| node.try_kubectl(line).status.success());
+    }
+
     /// One field of `kubectl get … -o jsonpath=…`, trimmed.
     pub fn field(&self, object: &str, path: &str) -> String {
         let by_kubectl = || {

@@ -180,9 +180,7 @@ fn a_missing_image_backs_off_and_harms_no_other_pod() {
         );
         reason == "ErrImagePull" || reason == "ImagePullBackOff"
     });
-    node.wait("the good pod", |node| {
-        node.field("pod/good", "{.status.phase}") == "Running"
-    });
+    node.wait_field("pod/good", "{.status.phase}", "Running");
     node.wait("the Event that says why", |node| {
         node.kubectl("describe pod bad")
             .contains("Failed to pull image \"nginx:no-such-tag\"")
@@ -200,9 +198,7 @@ pub fn a_pod_that_fits_nowhere_says_why_and_wakes_when_it_fits(node: &Node) {
         )
     });
     node.kubectl("label node node1 disk=ssd");
-    node.wait("the pod to run", |node| {
-        node.field("pod/picky", "{.status.phase}") == "Running"
-    });
+    node.wait_field("pod/picky", "{.status.phase}", "Running");
 }
 
 #[test]
@@ -224,9 +220,7 @@ fn a_node_that_runs_short_of_disk_takes_no_new_pods_and_says_so() {
     node.signal(Signal::SIGTERM);
     node.configure("");
     node.up();
-    node.wait("the pod to run", |node| {
-        node.field("pod/late", "{.status.phase}") == "Running"
-    });
+    node.wait_field("pod/late", "{.status.phase}", "Running");
 }
 
 /// Not bad input, though an HTTP library takes it for that. exec uses HTTP/1.1, and get uses HTTP/2.

@@ -130,8 +130,5 @@ fn every_component_survives_a_panic_or_ends_the_process() {
 }
 
 fn deploy_client(node: &Node) {
-    node.wait("the client pod is accepted", |node| {
-        let run = node.try_kubectl("run client --image=busybox:1.36 -- sleep 3600");
-        run.status.success()
-    });
+    node.retry_kubectl("run client --image=busybox:1.36 -- sleep 3600");
 }

@@ -147,10 +147,7 @@ fn etcd_goes_away_and_returns(node: &Node, etcd: &mut Etcd, web: SocketAddr) {
     http::get(web).expect("pods and Services do not need it");
 
     etcd.up(node);
-    node.wait("the API to write again", |node| {
-        let made = node.try_kubectl("create configmap after --from-literal=a=b");
-        made.status.success()
-    });
+    node.retry_kubectl("create configmap after --from-literal=a=b");
     assert_eq!(node.field("configmap/kept", "{.data.a}"), "b");
     assert_eq!(pods(node), before);
     // Controllers, scheduler and the node go on as well.

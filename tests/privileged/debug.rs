@@ -18,9 +18,7 @@ fn start() -> Option<Node> {
     let node = Node::start()?;
 
     node.import_busybox();
-    node.wait("the default class exists", |node| {
-        node.kubectl("get storageclass").contains("local (default)")
-    });
+    node.wait_output("get storageclass", "local (default)");
     let claim = json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "dumps"},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "8Mi"}}},

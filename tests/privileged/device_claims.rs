@@ -6,7 +6,7 @@ use pintle_proto::podresources::ListPodResourcesRequest;
 use pintle_proto::podresources::pod_resources_lister_client::PodResourcesListerClient;
 use serde_json::{Value, json};
 
-use crate::devices::{create, shell, wait_for};
+use crate::devices::{create, shell};
 use crate::harness::device_plugin::connect;
 use crate::harness::dra_driver::{Driver, reader};
 use crate::harness::node::Node;
@@ -76,7 +76,7 @@ fn claim_of(node: &Node, name: &str) -> String {
 
 fn wait_event(node: &Node, reason: &str, message: &str) {
     let events = format!("events --field-selector=reason={reason}");
-    wait_for(node, &events, "{.items[*].message}", message);
+    node.wait_field_contains(&events, "{.items[*].message}", message);
 }
 
 /// Asserts that the driver prepared and unprepared these claims one after the other, and that the API has none left.
@@ -121,8 +121,7 @@ fn a_pod_ends_only_after_its_devices_are_unprepared() {
 
     driver.state().hangs = true;
     node.try_kubectl("exec first -c main -- touch /done");
-    wait_for(
-        &node,
+    node.wait_field_contains(
         "pod/first",
         "{.status.containerStatuses[0].state}",
         "Completed",
@@ -131,7 +130,7 @@ fn a_pod_ends_only_after_its_devices_are_unprepared() {
     plain["spec"] = json!({"containers": [{"name": "main", "image": "busybox:1.36", "command": ["true"]}], "restartPolicy": "Never"});
     create(&node, &plain);
     create(&node, &pod("second"));
-    wait_for(&node, "pod/plain", "{.status.phase}", "Succeeded");
+    node.wait_field_contains("pod/plain", "{.status.phase}", "Succeeded");
     assert_eq!(node.field("pod/first", "{.status.phase}"), "Running");
     assert_eq!(node.field("pod/second", "{.spec.nodeName}"), "");
     driver.state().hangs = false;
@@ -166,14 +165,13 @@ fn a_claim_serves_a_request_for_an_extended_resource() {
         driver.report(device.clone())
     });
     let status = "{.status.containerStatuses[0].allocatedResourcesStatus}";
-    wait_for(
-        &node,
+    node.wait_field_contains(
         "pod/gpu",
         status,
         r#""health":"Unhealthy","message":"XID 79""#,
     );
     node.try_kubectl("exec gpu -c main -- touch /done");
-    wait_for(&node, "pod/gpu", "{.status.phase}", "Succeeded");
+    node.wait_field_contains("pod/gpu", "{.status.phase}", "Succeeded");
     assert_history(&node, &driver, &[&claim]);
 }
 

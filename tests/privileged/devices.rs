@@ -35,20 +35,14 @@ pub fn create(node: &Node, pod: &Value) {
     node.create(&pod);
 }
 
-pub fn wait_for(node: &Node, name: &str, path: &str, expected: &str) {
-    node.wait(&format!("{path} of {name} has {expected}"), |node| {
-        node.field(name, path).contains(expected)
-    });
-}
-
 fn wait_counts(node: &Node, expected: &str) {
     let path = r"{.status.capacity.example\.com/gpu}/{.status.allocatable.example\.com/gpu}";
-    wait_for(node, &format!("node/{}", node.name()), path, expected);
+    node.wait_field_contains(&format!("node/{}", node.name()), path, expected);
 }
 
 fn wait_health(node: &Node, name: &str, expected: &str) {
     let path = "{.status.containerStatuses[0].allocatedResourcesStatus[0].resources[*].health}";
-    wait_for(node, &format!("pod/{name}"), path, expected);
+    node.wait_field_contains(&format!("pod/{name}"), path, expected);
 }
 
 /// Waits until a script succeeds in the pod, and returns its output.
@@ -172,17 +166,12 @@ fn a_pod_gets_its_devices_with_all_edits() {
     // The scheduler holds a pod back; the node rejects one that bypasses it.
     create(&node, &pod(&node, "waits", 1, true));
     let conditions = "{.status.conditions[*].message}";
-    wait_for(
-        &node,
-        "pod/waits",
-        conditions,
-        "Insufficient example.com/gpu",
-    );
+    node.wait_field_contains("pod/waits", conditions, "Insufficient example.com/gpu");
     create(&node, &pod(&node, "bypass", 1, false));
     let rejected = "Failed/UnexpectedAdmissionError/Pod was rejected: Allocate failed due to requested \
         number of devices unavailable for example.com/gpu. Requested: 1, Available: 0, which is unexpected";
     let status = "{.status.phase}/{.status.reason}/{.status.message}";
-    wait_for(&node, "pod/bypass", status, rejected);
+    node.wait_field_contains("pod/bypass", status, rejected);
 
     plugin.set_devices("aBC");
     wait_counts(&node, "3/1");
@@ -233,7 +222,7 @@ fn allocations_survive_crashes_of_the_node_and_of_the_plugin() {
     wait_counts(&node, "0/0");
     node.kubectl("delete pod second --force");
     let waiting = "waiting for the device plugin of example.com/gpu to register";
-    wait_for(&node, "events", "{.items[*].message}", waiting);
+    node.wait_field_contains("events", "{.items[*].message}", waiting);
     plugin.start(node.path("data/kubelet/plugins_registry"));
     assert_eq!(shell(&node, "first", "echo $DEVICES"), "c");
     wait_health(&node, "first", "Healthy");
@@ -267,7 +256,7 @@ fn each_secondary_network_gets_a_device_of_its_own() {
     let mut pod = pod(&node, "p", 2, true);
     pod["metadata"]["annotations"] = json!({"k8s.v1.cni.cncf.io/networks": "vf,vf"});
     create(&node, &pod);
-    wait_for(&node, "pod/p", "{.status.phase}", "Running");
+    node.wait_field_contains("pod/p", "{.status.phase}", "Running");
     for (interface, device) in [("net1", "a"), ("net2", "b")] {
         let input = fs::read(cni.with_extension(interface)).unwrap();
         let input: Value = serde_json::from_slice(&input).unwrap();

@@ -27,9 +27,7 @@ pub const TARGET: &str = r#"{.status.conditions[?(@.type=="DisruptionTarget")].r
 /// Waits until the pod is evicted and returns the message.
 fn evicted(node: &Node, name: &str) -> String {
     let pod = format!("pod/{name}");
-    node.wait(&format!("{pod} to be evicted"), |node| {
-        node.field(&pod, "{.status.phase}/{.status.reason}") == "Failed/Evicted"
-    });
+    node.wait_field(&pod, "{.status.phase}/{.status.reason}", "Failed/Evicted");
     node.field(&pod, "{.status.message}")
 }
 

@@ -131,9 +131,7 @@ fn a_pod_in_a_user_namespace_sees_the_images_owners() {
     };
     node.import_images();
     assert!(node.kubectl_stdin("apply -f -", MAPPED).status.success());
-    node.wait("the pod to end", |node| {
-        node.field("pod/mapped", "{.status.phase}") == "Succeeded"
-    });
+    node.wait_field("pod/mapped", "{.status.phase}", "Succeeded");
     assert_eq!(
         node.kubectl("logs mapped").trim(),
         "0\n0\ntouch: /site/a: Read-only file system"

@@ -29,9 +29,7 @@ pub fn images_come_from_standard_input_and_failures_exit_1(node: &Node) {
         "{said}"
     );
     node.kubectl("run app --image=busybox:1.36 --restart=Never -- true");
-    node.wait("the pod to succeed", |node| {
-        node.field("pod/app", "{.status.phase}") == "Succeeded"
-    });
+    node.wait_field("pod/app", "{.status.phase}", "Succeeded");
     let id = node.field("pod/app", "{.status.containerStatuses[0].imageID}");
     assert!(id.starts_with("docker.io/library/busybox@sha256:"), "{id}");
 }

@@ -59,9 +59,7 @@ fn web_yaml_becomes_reachable_and_lives_with_kubectl_1_20() {
 /// kubectl 1.20 evicts with `policy/v1beta1`.
 fn drains(node: &Node) {
     node.apply(BUDGET);
-    node.wait("a disruption to spare", |it| {
-        it.field("pdb/web-api", "{.status.disruptionsAllowed}") == "1"
-    });
+    node.wait_field("pdb/web-api", "{.status.disruptionsAllowed}", "1");
     let mut drain = blocked_drain(node, "--pod-selector=app=web-api");
     node.kubectl("delete pdb web-api");
     assert!(drain.wait().unwrap().success());
@@ -115,9 +113,7 @@ fn shows_what_people_look_at(node: &Node) {
         "BestEffort",
         "Controlled By:",
     ] {
-        node.wait(&format!("{word} in the pod's description"), |node| {
-            node.kubectl(&format!("describe pod {pod}")).contains(word)
-        });
+        node.wait_output(&format!("describe pod {pod}"), word);
     }
     for word in [
         "RollingUpdateStrategy:",
@@ -125,9 +121,7 @@ fn shows_what_people_look_at(node: &Node) {
         "MinimumReplicasAvailable",
         "NewReplicaSetAvailable",
     ] {
-        node.wait(&format!("{word} in the deployment's description"), |node| {
-            node.kubectl("describe deployment web-api").contains(word)
-        });
+        node.wait_output("describe deployment web-api", word);
     }
     let described = node.kubectl("describe service web-api");
     for word in ["Endpoints:", "TargetPort:", "ClusterIP"] {

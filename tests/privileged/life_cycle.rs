@@ -31,9 +31,7 @@ fn a_restart_adopts_running_pods_and_loses_no_request() {
     let client = Steady::start(address);
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         node.restart(signal);
-        node.wait("ready pods", |node| {
-            node.field("deployment/web-api", "{.status.readyReplicas}") == "3"
-        });
+        node.wait_field("deployment/web-api", "{.status.readyReplicas}", "3");
     }
     let report = client.stop();
     assert!(
@@ -98,9 +96,7 @@ fn down_keeps_the_data_and_reset_removes_it() {
     assert_eq!(count, 1, "{steps}");
     assert_eq!(node.traces(), Vec::<String>::new());
     node.up();
-    node.wait("web-api again", |node| {
-        node.field("deployment/web-api", "{.status.readyReplicas}") == "3"
-    });
+    node.wait_field("deployment/web-api", "{.status.readyReplicas}", "3");
     node.down();
     let out = node
         .pintle(&["reset", "--yes"])

@@ -13,9 +13,7 @@ use crate::harness::node::{Node, run, target_dir, text};
 fn start() -> Option<Node> {
     let node = Node::start()?;
     node.import_busybox();
-    node.wait("the default class exists", |node| {
-        node.kubectl("get storageclass").contains("local (default)")
-    });
+    node.wait_output("get storageclass", "local (default)");
     Some(node)
 }
 
@@ -51,7 +49,7 @@ fn wait_for_starts(node: &Node, name: &str, starts: usize) {
 }
 
 pub(crate) fn wait_for_event(node: &Node, words: &str) {
-    node.wait(words, |node| node.kubectl("get events").contains(words));
+    node.wait_output("get events", words);
 }
 
 /// The name of a claim's volume, and its directory.

@@ -110,9 +110,7 @@ fn only_a_container_over_its_memory_limit_is_killed() {
         wait_killed(&node, pod);
     }
     node.wait_ready("pod/forks pod/later pod/grown pod/adopted");
-    node.wait("the forks", |node| {
-        node.kubectl("logs forks").contains("forked")
-    });
+    node.wait_output("logs forks", "forked");
 
     let resize = |limit: &str| {
         let resources = json!({"requests": {"memory": "16Mi"}, "limits": {"memory": limit}});
@@ -162,9 +160,7 @@ fn only_a_container_over_its_memory_limit_is_killed() {
         }
     }
     node.restart(Signal::SIGKILL);
-    node.wait("exec works", |node| {
-        node.try_kubectl("exec later -- true").status.success()
-    });
+    node.retry_kubectl("exec later -- true");
     start_in(&node, "later", &hold(40));
     wait_killed(&node, "later");
     if is_userspace {

@@ -10,10 +10,7 @@ const PROXY: &str = "get --raw /api/v1/nodes/node1/proxy";
 fn start(config: &str) -> Option<Node> {
     let node = Node::start_with(config)?;
     node.import_images();
-    node.wait("the default service account exists", |node| {
-        let account = node.try_kubectl("get serviceaccount default");
-        account.status.success()
-    });
+    node.retry_kubectl("get serviceaccount default");
     Some(node)
 }
 

@@ -163,10 +163,7 @@ fn a_device_path_inside_a_volume_is_created_in_that_volume() {
     let swap = format!("rm -r /path/disk; ln -s {} /path/disk", marker.display());
     pod_spec::run(&node, "attachment", &swap);
     pod_spec::kill(&node, &uid);
-    node.wait("the start is refused", |node| {
-        node.field("pod/attachment", "{..message}")
-            .contains("create /path/disk/id")
-    });
+    node.wait_field_contains("pod/attachment", "{..message}", "create /path/disk/id");
     assert_eq!(fs::read_dir(marker).unwrap().count(), 0);
     node.kubectl("delete pod attachment");
 }

@@ -157,10 +157,7 @@ fn a_pod_runs_with_a_warning_if_the_kubelet_directory_is_unusable() {
     fs::write(node.path("data/kubelet"), "").unwrap();
     pod_spec::create(&node, "app", json!({}), json!({}));
     pod_spec::run(&node, "app", "true");
-    node.wait("the warning", |node| {
-        node.field("events", "{..reason}")
-            .contains("VolumeNotInKubeletDirectory")
-    });
+    node.wait_field_contains("events", "{..reason}", "VolumeNotInKubeletDirectory");
 }
 
 #[test]
@@ -225,9 +222,7 @@ pub fn attach_ends_with_its_input_unless_that_ends_the_containers(node: &Node) {
     for pod in ["pipe", "tty"] {
         for word in ["first", "second"] {
             attach(pod, &format!("{word}\n"));
-            node.wait("the input has arrived", |node| {
-                node.kubectl(&format!("logs {pod}")).contains(word)
-            });
+            node.wait_output(&format!("logs {pod}"), word);
         }
     }
     assert_eq!(attach("once", "only\n"), "only\nend\n");

@@ -12,10 +12,7 @@ const PROXY: &str = "get --raw /api/v1/nodes/node1/proxy";
 fn start() -> Option<Node> {
     let node = Node::start()?;
     node.import_busybox();
-    node.wait("the default service account exists", |node| {
-        let account = node.try_kubectl("get serviceaccount default");
-        account.status.success()
-    });
+    node.retry_kubectl("get serviceaccount default");
     node.apply(PODS);
     node.wait_ready("pod --all");
     node.wait("the Service answers", |node| asks(node, "web"));

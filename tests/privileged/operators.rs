@@ -14,11 +14,7 @@ use crate::harness::node::{Node, run, target_dir, text};
 const KOPF_IMAGE: &str = "localhost/kopf:1.45.2";
 
 fn apply(node: &Node, manifest: &str) {
-    node.wait("the default service account exists", |node| {
-        node.try_kubectl("get serviceaccount default")
-            .status
-            .success()
-    });
+    node.retry_kubectl("get serviceaccount default");
     node.apply(manifest);
 }
 
@@ -212,7 +208,7 @@ fn a_kopf_operator_holds_objects_by_its_finalizer() {
             json!({"serviceAccountName": "kopfexample-account", "containers": [{"args": args}]}),
         );
     };
-    let logs = |line: &str| node.wait(line, |node| node.kubectl("logs operator").contains(line));
+    let logs = |line: &str| node.wait_output("logs operator", line);
 
     start_operator();
     apply(&node, &file("examples/obj.yaml"));

@@ -21,9 +21,7 @@ pub fn create(node: &Node, name: &str, mut spec: Value, mut container: Value) {
 
 /// Runs a script in a pod once that runs, and returns its output as one line.
 pub fn run(node: &Node, pod: &str, script: &str) -> String {
-    node.wait(&format!("{pod} runs"), |node| {
-        node.field(&format!("pod/{pod}"), "{.status.phase}") == "Running"
-    });
+    node.wait_field(&format!("pod/{pod}"), "{.status.phase}", "Running");
     let mut exec = node.kubectl_command(&format!("exec {pod} -- sh -ec"));
     let out = exec.arg(script).output().unwrap();
     let printed = text(&out.stdout);

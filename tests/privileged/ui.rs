@@ -39,11 +39,7 @@ impl Drop for Ui {
 fn the_page_works_in_chromium() {
     let Some(node) = Node::start() else { return };
     node.import_images();
-    node.wait("the default ServiceAccount", |node| {
-        node.try_kubectl("get serviceaccount default")
-            .status
-            .success()
-    });
+    node.retry_kubectl("get serviceaccount default");
     for name in ["web", "ui"] {
         let manifest = workspace().join(format!("tests/manifests/{name}.yaml"));
         node.kubectl(&format!("apply -f {}", manifest.display()));

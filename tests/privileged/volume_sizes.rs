@@ -63,9 +63,7 @@ fn start_neighbour(node: &Node) {
 
 fn assert_neighbours_are_unharmed(node: &Node, new: &str) {
     let command = format!("run {new} --image=busybox:1.36 -- sleep 900");
-    node.wait("the API to accept a pod", |it| {
-        it.try_kubectl(&command).status.success()
-    });
+    node.retry_kubectl(&command);
     node.wait_ready(&format!("pod/{new}"));
     let db = node.field(
         "pod/db",
@@ -103,9 +101,7 @@ fn a_claim_that_fills_the_disk_stops_only_its_pods_until_it_is_emptied() {
     node.restart(Signal::SIGKILL);
     assert_neighbours_are_unharmed(&node, "new");
     let annotation = r"{.items[*].metadata.annotations.local\.pintle\.io/oversize}";
-    node.wait("the annotation", |it| {
-        it.field("pv", annotation).contains("default/logs")
-    });
+    node.wait_field_contains("pv", annotation, "default/logs");
     assert_eq!(stopped(&node, "logs"), 1);
 
     pod(&node, "shell", "logs", "true");
@@ -139,9 +135,7 @@ fn a_pod_is_evicted_only_for_what_it_writes_after_a_neighbour_has_filled_the_dis
         "cache",
         "fallocate -l 130M /cache; touch /done",
     ));
-    node.wait("the cache", |it| {
-        it.try_kubectl("exec cache -- ls /done").status.success()
-    });
+    node.retry_kubectl("exec cache -- ls /done");
     // A pod's age is known in whole seconds.
     node.kubectl("exec cache -- sleep 1");
     claim(&node, "logs");
@@ -150,9 +144,7 @@ fn a_pod_is_evicted_only_for_what_it_writes_after_a_neighbour_has_filled_the_dis
     assert_neighbours_are_unharmed(&node, "new");
 
     node.apply(&crate::eviction::pod("filler", crate::eviction::FILL));
-    node.wait("the filler's eviction", |it| {
-        it.field("pod/filler", "{.status.reason}") == "Evicted"
-    });
+    node.wait_field("pod/filler", "{.status.reason}", "Evicted");
     assert_eq!(node.field("pod/cache", "{.status.phase}"), "Running");
 }
 
@@ -213,9 +205,7 @@ fn open_files_inodes_and_a_second_offender_stop_only_their_pods() {
         "files",
         "find /v -type f | xargs rm; touch /done",
     );
-    node.wait("the files to go", |it| {
-        it.try_kubectl("exec clean -- ls /done").status.success()
-    });
+    node.retry_kubectl("exec clean -- ls /done");
 
     for name in ["one", "two"] {
         claim(&node, name);
@@ -226,9 +216,7 @@ fn open_files_inodes_and_a_second_offender_stop_only_their_pods() {
 
     // A pod that fills the rest is evicted as ever.
     node.apply(&crate::eviction::pod("filler", crate::eviction::FILL));
-    node.wait("the eviction", |it| {
-        it.field("pod/filler", "{.status.reason}") == "Evicted"
-    });
+    node.wait_field("pod/filler", "{.status.reason}", "Evicted");
     assert_eq!(node.field("pod/db", "{.status.phase}"), "Running");
 }
 
@@ -259,14 +247,10 @@ fn a_disk_hides_volumes_and_then_a_claim_outgrows_it_and_is_expanded() {
         !it.status().contains("volume sizes")
     });
     pod(&node, "second", "logs", "head -c 5000000 /dev/zero >/v/b");
-    node.wait("the expansion", |it| {
-        it.field("pvc/logs", "{.status.capacity.storage}") == "240Mi"
-    });
+    node.wait_field("pvc/logs", "{.status.capacity.storage}", "240Mi");
     node.wait_ready("pod/second");
 
     node.kubectl("delete pod db");
     pod(&node, "db", "db", "true");
-    node.wait("the cause", |it| {
-        it.kubectl("get events").contains("hides the volume's data")
-    });
+    node.wait_output("get events", "hides the volume's data");
 }

@@ -93,10 +93,7 @@ fn create_pod(node: &Node, name: &str, mut spec: Value, mut container: Value) {
 
 /// Runs a script in a pod as soon as that is possible, and returns its output as one line.
 fn exec(node: &Node, pod: &str, script: &str) -> String {
-    node.wait(&format!("{pod} runs"), |node| {
-        let out = node.try_kubectl(&format!("exec {pod} -- true"));
-        out.status.success()
-    });
+    node.retry_kubectl(&format!("exec {pod} -- true"));
     let mut exec = node.kubectl_command(&format!("exec {pod} -- sh -ec"));
     let printed = run(exec.arg(script));
     printed.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -104,9 +101,7 @@ fn exec(node: &Node, pod: &str, script: &str) -> String {
 
 fn wait_for_warning(node: &Node, pod: &str, words: &str) {
     let events = format!("events --field-selector type=Warning,involvedObject.name={pod}");
-    node.wait(&format!("{pod} has the warning {words:?}"), |node| {
-        node.field(&events, "{.items[*].message}").contains(words)
-    });
+    node.wait_field_contains(&events, "{.items[*].message}", words);
 }
 
 #[test]

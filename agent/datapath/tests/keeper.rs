@@ -75,9 +75,6 @@ async fn keeps_what_is_asked_for_the_next_agent() {
     running.await.unwrap().unwrap();
     release(&keeper.file);
     // A keeper that was missed would end by itself, after 30 s.
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while std::net::UdpSocket::bind(address).is_err() {
-        assert!(Instant::now() < deadline, "a keeper still has the port");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let is_free = async || std::net::UdpSocket::bind(address).is_ok();
+    pintle_wait::within(Duration::from_secs(20), "a free port", is_free).await;
 }

@@ -156,9 +156,7 @@ fn postgresql_comes_back(released: Option<&Path>) {
     server.kubectl("-n shop create job once --image=busybox:1.36 -- true");
     let srv = format!("{{path: {}}}", offsite.machine.dir().display());
     let manifest = include_str!("../../manifests/postgres.yaml").replace("{path: /srv}", &srv);
-    server.wait("the account", |it| {
-        it.try_kubectl("-n shop get sa default").status.success()
-    });
+    server.retry_kubectl("-n shop get sa default");
     apply_in(&server, "shop", &manifest);
     server.kubectl("-n shop wait --for=condition=Complete job/once --timeout=3m");
     server.kubectl("-n shop create quota full --hard=persistentvolumeclaims=1,services=1");

@@ -32,7 +32,13 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     retry(async || holds().await.then_some(()).ok_or(what)).await;
 }
 
-/// The same for a condition that awaits nothing. A timeout names the caller's line.
+/// The same with a timeout of at most a minute on tokio's clock, which the test may have paused.
+pub async fn within(timeout: Duration, what: &str, holds: impl AsyncFnMut() -> bool) {
+    let waited = tokio::time::timeout(timeout, eventually(what, holds)).await;
+    assert!(waited.is_ok(), "waited {timeout:?} for: {what}");
+}
+
+/// Like [`eventually`], for a condition that awaits nothing. A timeout names the caller's line.
 #[track_caller]
 pub fn until(holds: impl Fn() -> bool) -> impl Future<Output = ()> {
     let caller = std::panic::Location::caller();

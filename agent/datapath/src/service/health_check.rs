@@ -207,12 +207,7 @@ mod tests {
         let (checks, seen) = watch::channel(with(2));
         let stop = CancellationToken::new();
         let running = tokio::spawn(run(seen, stop.clone()));
-        let yes = loop {
-            match ask(number).await {
-                Some(answer) => break answer,
-                None => tokio::task::yield_now().await,
-            }
-        };
+        let yes = pintle_wait::retry(async || ask(number).await.ok_or("no response")).await;
         assert!(yes.starts_with("HTTP/1.1 200 OK"), "{yes}");
         assert!(yes.contains("\"localEndpoints\":2"), "{yes}");
         let loopback = Ipv6Addr::LOCALHOST;
@@ -223,9 +218,7 @@ mod tests {
         let no = ask(number).await.unwrap();
         assert!(no.starts_with("HTTP/1.1 503"), "{no}");
         checks.send_replace(HealthChecks::new());
-        while ask(number).await.is_some() {
-            tokio::task::yield_now().await;
-        }
+        pintle_wait::eventually("a closed port", async || ask(number).await.is_none()).await;
         stop.cancel();
         running.await.unwrap();
     }

@@ -457,14 +457,8 @@ async fn propagates_mounts() {
     mounted.mount("below", "x");
     f.runtime.run_container("a", spec).await.unwrap();
     mounted.mount("later", "x");
-    let seen = async {
-        while !host.join("from/z").exists() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), seen)
-        .await
-        .expect("a mount of the container reaches the host");
+    let is_seen = async || host.join("from/z").exists();
+    pintle_wait::within(Duration::from_secs(20), "the mount on the host", is_seen).await;
     std::fs::write(host.join("done"), "").unwrap();
     f.wait("a-main").await;
     let log = f.log("a");

@@ -170,14 +170,8 @@ impl Fixture {
     }
 
     pub(crate) async fn wait_log(&self, uid: &str, text: &str) {
-        let seen = async {
-            while !self.log(uid).contains(text) {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), seen)
-            .await
-            .expect("the log says it");
+        let is_logged = async || self.log(uid).contains(text);
+        pintle_wait::within(Duration::from_secs(20), text, is_logged).await;
     }
 
     /// Removes everything and checks that nothing is left.

@@ -283,9 +283,7 @@ async fn deletion_waits_for_the_last_pod() {
         assert!(node.file().exists());
         *in_use.lock() = false;
         changed.send_replace(());
-        while node.stored().metadata.finalizers.unwrap().len() > 1 {
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-        }
+        pintle_wait::until(|| node.stored().metadata.finalizers.unwrap().len() <= 1).await;
     };
     tokio::select! {
         () = node.local.clone().reclaim(is_in_use, uses) => unreachable!(),

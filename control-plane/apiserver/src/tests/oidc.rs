@@ -328,9 +328,8 @@ async fn keys_rotate_at_a_limited_rate_and_outlast_an_outage() {
     *provider.keys.lock() = json!([new.jwk]);
     assert_eq!(at(309, &old).await, "oidc:jane");
     assert_eq!(provider.fetches.load(Ordering::Relaxed), 2);
-    while at(310, &old).await == "oidc:jane" {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let is_refused = async || at(310, &old).await != "oidc:jane";
+    pintle_wait::eventually("the end of the old key", is_refused).await;
 
     *provider.keys.lock() = Value::Null;
     assert!(at(1000, &old).await.contains("invalid key set"));

@@ -71,13 +71,11 @@ fn local_backups_go_once_keep_are_verified_and_the_upgrade_is_finalized() {
     });
     let backups = Backups::new(config, fixture.store.clone(), "a").unwrap();
     let until = async |holds: &dyn Fn(&str) -> bool| {
-        let polls = async {
-            while !holds(&backups.status().detail) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        let ended = tokio::time::timeout(Duration::from_mins(1), polls).await;
-        assert!(ended.is_ok(), "{}", backups.status().detail);
+        pintle_wait::retry(async || {
+            let detail = backups.status().detail;
+            holds(&detail).then_some(()).ok_or(detail)
+        })
+        .await;
     };
     let steps = async {
         backups.now().await.unwrap();

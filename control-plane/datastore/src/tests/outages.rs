@@ -38,9 +38,7 @@ async fn nothing_is_lost_when_etcd_is_killed() {
     assert_eq!(value(&store, "/a").unwrap(), "1", "what is here stays");
 
     etcd.up();
-    while store.linearizable().await.is_err() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    pintle_wait::retry(async || store.linearizable().await).await;
     store.works().await;
     put(&store, "/a", "2").await;
     assert_eq!(events(&mut watcher, 1).await, ["+/a=2(1)"]);
@@ -151,9 +149,7 @@ async fn any_one_of_three_members_may_be_down() {
             ..Txn::default()
         };
         // Until the two that are left have a leader.
-        while store.txn(write()).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        pintle_wait::retry(async || store.txn(write()).await).await;
         let is_news = |event: &String| event.starts_with(&format!("+/a={written}("));
         while !events(&mut watcher, 1).await.iter().any(is_news) {}
         let late = Datastore::from(open().await.expect("a server starts meanwhile"));

@@ -63,12 +63,8 @@ async fn the_alarm_stands_and_puts_are_refused_while_the_disk_is_full() {
     server.kv().delete_range(delete).await.unwrap();
 
     std::fs::remove_file(&ballast).unwrap();
-    let over = async {
-        while !alarm(AlarmAction::Get).await.unwrap().is_empty() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, over).await.unwrap();
+    let is_over = async || alarm(AlarmAction::Get).await.unwrap().is_empty();
+    pintle_wait::within(PATIENCE, "the end of the alarm", is_over).await;
     server.put("a", "again").await;
     assert!(alarm(AlarmAction::Deactivate).await.unwrap().is_empty());
 }

@@ -37,13 +37,8 @@ async fn keys_go_with_their_lease() {
     assert!(plain.into_inner().keys.is_empty());
 
     // It ends by itself.
-    tokio::time::timeout(PATIENCE, async {
-        while !server.range(get("a")).await.kvs.is_empty() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await
-    .unwrap();
+    let is_gone = async || server.range(get("a")).await.kvs.is_empty();
+    pintle_wait::within(PATIENCE, "the end of the lease", is_gone).await;
     let state = leases.lease_time_to_live(ask(true)).await.unwrap();
     assert_eq!(state.into_inner().ttl, -1);
 }

@@ -260,26 +260,14 @@ impl Three {
 
     /// The member that leads, once one other than `but` does.
     async fn leader_but(&self, but: u64) -> u64 {
-        let found = async {
-            loop {
-                let leads =
-                    |(id, store): &(&u64, &Store)| **id != but && *store.leadership().borrow();
-                if let Some((id, _)) = self.stores.iter().find(leads) {
-                    return *id;
-                }
-                sleep(Duration::from_millis(5)).await;
-            }
-        };
-        timeout(EVENTUALLY, found).await.unwrap()
+        let leads = |(id, store): &(&u64, &Store)| **id != but && *store.leadership().borrow();
+        let found = pintle_wait::retry(async || self.stores.iter().find(leads).ok_or("no leader"));
+        *timeout(EVENTUALLY, found).await.unwrap().0
     }
 
     async fn put_somehow(&self, through: u64, key: &str) {
-        let written = async {
-            while put(&self.stores[&through], key, "1").await.is_err() {
-                sleep(Duration::from_millis(20)).await;
-            }
-        };
-        timeout(EVENTUALLY, written).await.unwrap();
+        let is_written = async || put(&self.stores[&through], key, "1").await.is_ok();
+        pintle_wait::within(EVENTUALLY, key, is_written).await;
     }
 
     async fn shutdown(self) {
@@ -306,12 +294,8 @@ async fn another_member_leads_when_the_disk_stalls() {
     three.disks[&first].stall(false);
     timeout(EVENTUALLY, hanging).await.unwrap().unwrap();
     // It follows again, with everything.
-    let caught_up = async {
-        while local(&three.stores[&first], "c").is_none() {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(EVENTUALLY, caught_up).await.unwrap();
+    let caught_up = async || local(&three.stores[&first], "c").is_some();
+    pintle_wait::within(EVENTUALLY, "the last write", caught_up).await;
     three.shutdown().await;
 }
 

@@ -10,14 +10,7 @@ use super::*;
 
 /// Waits until the group refuses a member, and answers with its words.
 async fn refusal(store: &Store) -> String {
-    let refused = async {
-        loop {
-            if let Some(refused) = store.health().refused {
-                return refused;
-            }
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
+    let refused = pintle_wait::retry(async || store.health().refused.ok_or("not refused"));
     let told = timeout(Duration::from_secs(10), refused).await;
     told.expect("nobody tells it that it was removed")
 }

@@ -599,13 +599,8 @@ async fn checkpoints_let_the_log_go() {
         )
         .await;
     }
-    tokio::time::timeout(LIMIT, async {
-        while store.health().log_bytes > 200_000 {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await
-    .expect("the log was not purged");
+    let is_purged = async || store.health().log_bytes <= 200_000;
+    pintle_wait::within(LIMIT, "a purged log", is_purged).await;
     let health = store.health();
     assert!(health.durable_index > 10, "{health:?}");
     store.shutdown().await;
@@ -684,13 +679,8 @@ async fn history_is_forgotten_by_itself() {
     };
     let store = Store::open(short).await.unwrap();
     let revision = put(&store, "a", "1").await;
-    tokio::time::timeout(LIMIT, async {
-        while store.compacted_revision() < revision {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await
-    .expect("nothing was compacted");
+    let is_compacted = async || store.compacted_revision() >= revision;
+    pintle_wait::within(LIMIT, "a compaction", is_compacted).await;
     assert_eq!(value(&store, "a").as_deref(), Some("1"));
 }
 

@@ -320,18 +320,16 @@ fn add_devices(server: &Server<'_>, nodes: usize) -> Result<()> {
 
 /// Measures the server's idle CPU once its backlog is done, which would otherwise be subtracted from every load.
 fn await_idle(server: &mut Server<'_>) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    let wait = pintle_lab::Wait::up_to(TIMEOUT).every(Duration::ZERO);
+    wait.retry("an idle server", || {
         Server::measure_idle(std::slice::from_mut(server), IDLE_WINDOW)?;
         let (name, cores) = (server.name, server.idle);
-        if cores <= MAX_IDLE_CORES {
-            return Ok(());
-        }
         ensure!(
-            Instant::now() < deadline,
+            cores <= MAX_IDLE_CORES,
             "{name} still uses {cores:.2} cores without load"
         );
-    }
+        Ok(())
+    })
 }
 
 struct Bench<'a> {

@@ -197,9 +197,8 @@ async fn a_plugin_that_hangs_is_ended_with_all_that_it_started() {
     };
     let state = format!("/proc/{}/stat", started.trim());
     // Until somebody has heard of its end it is a zombie.
-    while fs::read_to_string(&state).is_ok_and(|state| !state.contains(") Z ")) {
-        tokio::task::yield_now().await;
-    }
+    let runs = || fs::read_to_string(&state).is_ok_and(|state| !state.contains(") Z "));
+    pintle_wait::until(|| !runs()).await;
 }
 
 #[tokio::test]

@@ -98,20 +98,14 @@ async fn a_backlog_has_no_commit_times() {
     let stalls = Arc::new(Stalls::default());
     let clock = CommitClock::new(stalls.clone());
     let is_timed = |revision| clock.now().of(revision) != Step::Unknown;
-    let until_timing = async |timing: bool| {
-        while is_timed(u64::MAX) != timing {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
+    let until_timing = |timing| pintle_wait::until(move || is_timed(u64::MAX) == timing);
     let before = write().await;
     let scenario = async {
         until_timing(true).await;
         let live = write().await;
         assert!(!is_timed(before) && is_timed(live));
         stalls.0.fetch_add(6, Ordering::Relaxed);
-        while is_timed(live) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        pintle_wait::until(|| !is_timed(live)).await;
         until_timing(true).await;
         let live = write().await;
         assert!(is_timed(live));
@@ -214,9 +208,7 @@ async fn an_informer_that_lost_the_history_decodes_only_what_changed() {
     write(&hub, "deleted", None);
     overrun();
     assert_eq!(relisted().await, 2);
-    while pods.resource_version() < hub.revision() {
-        tokio::task::yield_now().await;
-    }
+    pintle_wait::until(|| pods.resource_version() >= hub.revision()).await;
     let pods = pods.list();
     let specs = || pods.iter().filter_map(|pod| pod.spec.as_ref());
     assert!(

@@ -154,9 +154,7 @@ async fn the_later_report_of_an_address_is_marked_until_the_first_is_withdrawn()
             &node["metadata"]["resourceVersion"],
         );
         let known = || nodes.get(name.as_str()?)?.metadata.resource_version.clone();
-        while known().as_deref() != version.as_str() {
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-        }
+        pintle_wait::until(|| known().as_deref() == version.as_str()).await;
     };
     is_current(&created).await;
     for (node, target, fields, expected) in [

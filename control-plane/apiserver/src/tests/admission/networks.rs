@@ -44,14 +44,8 @@ async fn a_node_reads_only_the_definitions_of_its_pods() {
         .await;
     api.create(PODS, selecting("p", "nodeName: n1", "a")).await;
     let own = definitions("default");
-    let allowed = async {
-        while n1.get(&format!("{own}/a")).await.code != 200 {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(20), allowed)
-        .await
-        .unwrap();
+    let allowed = async || n1.get(&format!("{own}/a")).await.code == 200;
+    pintle_wait::within(std::time::Duration::from_secs(20), "access", allowed).await;
     for path in [
         format!("{own}/b"),
         definitions("kube-system") + "/a",
@@ -85,14 +79,8 @@ async fn a_node_reads_another_namespaces_definition_only_if_it_is_shared() {
     let pod = selecting("p", "nodeName: n1", "kube-system/a");
     assert!(warnings(&api.post(PODS, pod).await).is_empty());
     let home = definitions("kube-system");
-    let allowed = async {
-        while n1.get(namespace).await.code != 200 {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(20), allowed)
-        .await
-        .unwrap();
+    let allowed = async || n1.get(namespace).await.code == 200;
+    pintle_wait::within(std::time::Duration::from_secs(20), "access", allowed).await;
     let code = async || n1.get(&format!("{home}/a")).await.code;
     assert_eq!(code().await, 200);
     label(&api, "enforce", "baseline").await;

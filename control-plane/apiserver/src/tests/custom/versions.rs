@@ -344,9 +344,7 @@ async fn a_hanging_webhook_delays_only_the_requests_that_need_it() {
     accepted(api.get(GADGETS).await);
     let _closed = converter.gate.lock().await;
     let others = async {
-        while converter.take_batches().is_empty() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        pintle_wait::until(|| !converter.take_batches().is_empty()).await;
         api.create(CONFIG_MAPS, config_map("x")).await;
         let mut watch = api.watch(&format!("{GADGETS}?watch=1")).await;
         api.create(GADGETS, gadget("a", &json!({}))).await;

@@ -49,18 +49,16 @@ impl Run {
         let [group, version, plural] =
             [&spec["group"], &version["name"], &spec["names"]["plural"]].map(text);
         let path = format!("/apis/{group}/{version}/{plural}");
-        let deadline = Instant::now() + Duration::from_mins(1);
-        while self.pintle.get(&path).await.code != 200
-            || self
-                .reference
-                .call(Method::GET, &path, &Value::Null)
-                .await
-                .code
-                != 200
-        {
-            assert!(Instant::now() < deadline, "{path} is not served");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        pintle_wait::eventually(&path, async || {
+            self.pintle.get(&path).await.code == 200
+                && self
+                    .reference
+                    .call(Method::GET, &path, &Value::Null)
+                    .await
+                    .code
+                    == 200
+        })
+        .await;
     }
 
     pub(super) async fn mutate_keywords(&mut self, keywords: &Keywords) {

@@ -142,9 +142,7 @@ async fn a_hanging_webhook_times_out_and_holds_no_quota_lock() {
     ];
     configure(&api, VALIDATING, "a", &webhooks).await;
     let other = async {
-        while hooks.take().is_empty() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        pintle_wait::until(|| !hooks.take().is_empty()).await;
         let secret = json!({"metadata": {"name": "s"}});
         api.create("/api/v1/namespaces/default/secrets", secret)
             .await

@@ -126,23 +126,18 @@ impl Running {
 /// Puts until it is done: a machine busy enough elects another leader now and then, and putting
 /// the same once more does no harm.
 async fn put(store: &Store, key: &str, value: &str) {
-    let again = async {
-        loop {
-            let txn = Txn {
-                success: vec![Op::put(key.to_owned(), value.to_owned())],
-                ..Txn::default()
-            };
-            match store.txn(txn).await {
-                Ok(_) => return,
-                Err(StoreError::NotLeader { .. } | StoreError::OutcomeUnknown { .. }) => {}
-                Err(error) => panic!("{error}"),
-            }
-            sleep(Duration::from_millis(10)).await;
+    pintle_wait::within(LIMIT, "a leader", async || {
+        let txn = Txn {
+            success: vec![Op::put(key.to_owned(), value.to_owned())],
+            ..Txn::default()
+        };
+        match store.txn(txn).await {
+            Ok(_) => true,
+            Err(StoreError::NotLeader { .. } | StoreError::OutcomeUnknown { .. }) => false,
+            Err(error) => panic!("{error}"),
         }
-    };
-    tokio::time::timeout(LIMIT, again)
-        .await
-        .expect("no member leads");
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -301,12 +296,7 @@ async fn connecting_outlives_impatient_calls_and_small_calls_pass_a_stuck_upload
     let inbound = member.store.peer_service().engine.mail.transport.bulk();
     let before = inbound.steps();
     let upload = tokio::spawn(call(Kind::Snapshot, 2 << 20));
-    let arrives = async {
-        while inbound.steps() < before + 4 {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(LIMIT, arrives).await.unwrap();
+    pintle_wait::within(LIMIT, "the upload", async || inbound.steps() >= before + 4).await;
     assert_eq!(call(Kind::ReadIndex, 0).await.unwrap().refusal, None);
     assert_eq!(connections.len(), 2);
     assert!(!upload.is_finished());
@@ -334,12 +324,7 @@ async fn a_call_to_a_member_that_went_silent_fails_and_the_next_one_reconnects()
         matches!(lost, Err(TransportError::Unanswered { .. })),
         "{lost:?}"
     );
-    let again = async {
-        while call(0).await.is_err() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(LIMIT, again).await.unwrap();
+    pintle_wait::within(LIMIT, "a new connection", async || call(0).await.is_ok()).await;
     member.stop().await;
 }
 

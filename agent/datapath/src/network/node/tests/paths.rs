@@ -134,11 +134,13 @@ impl Host {
     /// Waits for a state of the IPv4 and the IPv6 path.
     #[track_caller]
     fn wait(&self, holds: impl Fn([&PathStatus; 2]) -> bool) {
-        let deadline = Instant::now() + Duration::from_mins(1);
-        while !matches!(&self.report.all()[..], [v4, v6] if holds([v4, v6])) {
-            assert!(Instant::now() < deadline, "{:#?}", self.report);
-            thread::sleep(Duration::from_millis(20));
-        }
+        let waited = Wait::up_to(Duration::from_mins(1))
+            .every(Duration::from_millis(20))
+            .until(
+                "the paths",
+                || matches!(&self.report.all()[..], [v4, v6] if holds([v4, v6])),
+            );
+        assert!(waited.is_ok(), "{:#?}", self.report);
     }
 
     #[track_caller]
