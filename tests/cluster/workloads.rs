@@ -137,7 +137,7 @@ fn killing_the_leader_loses_no_completion_and_doubles_no_run_or_ordinal() {
     let survivor = &servers[(killed + 1) % 3];
     leader(survivor, &servers);
     let scheduled = Timestamp::from_second(tick).unwrap().to_string();
-    survivor.wait_field("cronjob/tick", "{.status.lastScheduleTime}", scheduled);
+    survivor.wait_field("cronjob/tick", "{.status.lastScheduleTime}", &scheduled);
     // The killed server is a node too, and its pods need their agent.
     servers[killed].enter();
     servers[killed].up();

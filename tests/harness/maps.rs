@@ -6,9 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use aya::maps::{HashMap, Map, MapData, PerCpuArray};
-use pintle_ebpf_abi::{
-    Backend, BackendKey, Entry, Frontend, FrontendKey, Pin, Pod, Reason, UdpFlowKey, map,
-};
+use pintle_ebpf_abi::{Backend, BackendKey, Entry, Frontend, FrontendKey, Pin, Pod, Reason, map};
 
 use super::node::Node;
 

@@ -217,7 +217,7 @@ fn containers_of_another_runtime_are_on_the_pod_network() {
     };
     assert_eq!(status(&plugin), Ok(Value::Null));
 
-    let [a, b] = ["a", "b"].map(|id| Container::new(id));
+    let [a, b] = ["a", "b"].map(Container::new);
     assert_eq!(plugin.call("DEL", &a), Ok(Value::Null), "never added");
     let both = [&a, &b].map(|it| plugin.start("ADD", Some(it), &plugin.config));
     let [a_result, b_result] = both.map(|it| answer(it.wait_with_output()).unwrap());

@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails loudly")]
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};

@@ -10,12 +10,9 @@ use http_body_util::BodyExt;
 use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, TokenIssuer, TokenSpec,
 };
-use pintle_api::auth::front_proxy::FrontProxy;
 use pintle_api::auth::{GROUP_AUTHENTICATED, GROUP_MASTERS, UserInfo};
-use pintle_api::clock::SystemClock;
-use pintle_api::config::{ApiConfig, VersionInfo};
+use pintle_api::config::ApiConfig;
 use pintle_api::stream::{NodeProxy, NodeStream};
-use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::status::Status;
 use pintle_macros::async_trait;
 use pintle_proto::node::open_stream::Target;

@@ -65,7 +65,8 @@ pub(crate) fn enter(cgroup: &Path) -> Result<()> {
     write(&cgroup.join("cgroup.procs"), "0")
 }
 
-pub(crate) fn current() -> Result<PathBuf> {
+/// The cgroup of this process.
+pub fn current() -> Result<PathBuf> {
     let all = fs::read_to_string("/proc/self/cgroup")?;
     let own = all.lines().find_map(|line| line.strip_prefix("0::/"));
     Ok(root()?.join(own.context("this process is in no cgroup v2")?))

@@ -6,30 +6,22 @@ use anyhow::{Context, Result};
 
 /// Proportional set size of a process, in MiB (proc_pid_smaps_rollup in proc(5)).
 pub(super) fn pss_mib(pid: u32) -> Result<f64> {
-    let path = format!("/proc/{pid}/smaps_rollup");
-    let text = std::fs::read_to_string(&path).with_context(|| format!("reading {path}"))?;
-    let kib: f64 = text
-        .lines()
-        .find_map(|line| line.strip_prefix("Pss:"))
-        .and_then(|rest| rest.split_whitespace().next())
-        .and_then(|number| number.parse().ok())
-        .with_context(|| format!("{path} has no Pss line"))?;
-    Ok(kib / 1024.0)
+    field_mib(pid, "smaps_rollup", "Pss:")
 }
 
 /// Resident set size of a process, in MiB (proc_pid_status in proc(5)).
 pub(super) fn rss_mib(pid: u32) -> Result<f64> {
-    status_mib(pid, "VmRSS:")
+    field_mib(pid, "status", "VmRSS:")
 }
 
 /// The part of the RSS that no file backs: heap and stacks, without the binary's code and mapped databases.
 pub(super) fn anonymous_mib(pid: u32) -> Result<f64> {
-    status_mib(pid, "RssAnon:")
+    field_mib(pid, "status", "RssAnon:")
 }
 
 /// The largest RSS since [`reset_peak_rss`].
 pub(super) fn peak_rss_mib(pid: u32) -> Result<f64> {
-    status_mib(pid, "VmHWM:")
+    field_mib(pid, "status", "VmHWM:")
 }
 
 /// Counts the peak anew (proc_pid_clear_refs in proc(5)).
@@ -38,8 +30,8 @@ pub(super) fn reset_peak_rss(pid: u32) -> Result<()> {
     std::fs::write(&path, "5").with_context(|| format!("writing {path}"))
 }
 
-fn status_mib(pid: u32, field: &str) -> Result<f64> {
-    let path = format!("/proc/{pid}/status");
+fn field_mib(pid: u32, file: &str, field: &str) -> Result<f64> {
+    let path = format!("/proc/{pid}/{file}");
     let text = std::fs::read_to_string(&path).with_context(|| format!("reading {path}"))?;
     let kib: f64 = text
         .lines()

@@ -85,9 +85,7 @@ impl Stack {
         let Some(inside) = &self.cgroup else {
             return Ok(self.netns.run(work)?);
         };
-        let own = fs::read_to_string("/proc/self/cgroup")?;
-        let own = own.lines().find_map(|it| it.strip_prefix("0::/"));
-        let own = cgroup::root()?.join(own.context("failed to find the judge's cgroup")?);
+        let own = cgroup::current()?;
         fs::write(inside.join("cgroup.procs"), "0")?;
         let result = self.netns.run(work);
         fs::write(own.join("cgroup.procs"), "0")?;

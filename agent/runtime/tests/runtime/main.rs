@@ -580,10 +580,7 @@ async fn keeps_devices_away() {
 async fn execs_with_pipes() {
     let f = Fixture::new();
     f.sandbox("a").await;
-    f.runtime
-        .run_container("a", f.container("a", &["sleep", "1000"]))
-        .await
-        .unwrap();
+    f.sleeper("a", "main", |_| {}).await;
     let spec = ExecSpec {
         args: ["sh", "-c", "cat; echo $EXTRA $$ >&2; hostname; exit 3"]
             .map(str::to_owned)
@@ -623,10 +620,7 @@ async fn execs_with_pipes() {
 async fn execs_on_a_terminal() {
     let f = Fixture::new();
     f.sandbox("a").await;
-    f.runtime
-        .run_container("a", f.container("a", &["sleep", "1000"]))
-        .await
-        .unwrap();
+    f.sleeper("a", "main", |_| {}).await;
     let spec = ExecSpec {
         args: [
             "sh",
@@ -888,10 +882,7 @@ async fn survives_the_agent() {
 async fn cleans_up_after_a_dead_shim() {
     let mut f = Fixture::new();
     f.sandbox("a").await;
-    f.runtime
-        .run_container("a", f.container("a", &["sleep", "1000"]))
-        .await
-        .unwrap();
+    f.sleeper("a", "main", |_| {}).await;
     let mut events = f.runtime.events();
     let shim = f.runtime.sandbox("a").unwrap().sandbox.unwrap().shim_pid;
     support::kill(shim);
@@ -923,10 +914,7 @@ async fn start_is_fast() {
         f.sandbox(&uid).await;
         sandboxes.push(start.elapsed());
         let start = Instant::now();
-        f.runtime
-            .run_container(&uid, f.container(&uid, &["sleep", "1000"]))
-            .await
-            .unwrap();
+        f.sleeper(&uid, "main", |_| {}).await;
         containers.push(start.elapsed());
     }
     sandboxes.sort();

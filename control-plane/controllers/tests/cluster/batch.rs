@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
-use pintle_client::{DeleteParams, InformerEvent, Kind, Patch, PropagationPolicy};
+use pintle_client::{InformerEvent, Kind, Patch, PropagationPolicy};
 use pintle_kube_types::job::{condition, finished};
 use serde_json::{Value, json};
 

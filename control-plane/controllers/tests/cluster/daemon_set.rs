@@ -49,11 +49,7 @@ async fn pods_follow_the_labels_taints_and_existence_of_nodes() {
         .await;
     until_rolled(&cluster, &["node1", "node2"]).await;
 
-    cluster
-        .client
-        .delete::<Node>(None, "node2", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Node>("node2").await;
     until_rolled(&cluster, &["node1"]).await;
     edit_node(&cluster, "node1", json!({"metadata": {"labels": null}})).await;
     until_fields::<Pod>(&cluster, "/metadata/name", &[]).await;

@@ -92,12 +92,7 @@ async fn a_pending_service_gets_an_address_once_it_is_shared_or_released() {
     .await;
     until_address(&cluster, "b", "192.0.2.254").await;
     assert_eq!(address(&cluster.get::<Service>("default/a").unwrap()), None);
-    let params = DeleteParams::default();
-    cluster
-        .client
-        .delete::<Service>(Some("default"), "foreign", &params)
-        .await
-        .unwrap();
+    cluster.delete::<Service>("default/foreign").await;
     until_address(&cluster, "a", "192.0.2.252").await;
     cluster.stop().await;
 }
@@ -319,12 +314,7 @@ async fn a_service_keeps_its_ports_when_older_ones_ask_for_them() {
     let all = ["a-inner", "b-outer", "ingress"].map(|name| errors(&cluster, name));
     assert_eq!(all, [None, Some(vec![443]), Some(Vec::new())]);
 
-    let params = DeleteParams::default();
-    cluster
-        .client
-        .delete::<Service>(Some("default"), "ingress", &params)
-        .await
-        .unwrap();
+    cluster.delete::<Service>("default/ingress").await;
     until_address(&cluster, "a-inner", "192.0.2.1").await;
     cluster
         .until("both ports", || {

@@ -163,12 +163,7 @@ async fn a_refused_object_fails_the_migration_and_its_version_stays_listed() {
             .is_some_and(|it| it.contains("discovery"))
     };
     cluster.until("the wait for the CRD", is_waiting).await;
-    let params = DeleteParams::default();
-    cluster
-        .client
-        .delete::<StorageVersionMigration>(None, "first", &params)
-        .await
-        .unwrap();
+    cluster.delete::<StorageVersionMigration>("first").await;
 
     cluster.create_outdated_widgets().await;
     let rule = json!({"apiGroups": ["example.com"], "apiVersions": ["*"], "operations": ["UPDATE"], "resources": ["*"]});
@@ -192,10 +187,8 @@ async fn a_refused_object_fails_the_migration_and_its_version_stays_listed() {
     );
 
     cluster
-        .client
-        .delete::<ValidatingAdmissionPolicyBinding>(None, "freeze", &params)
-        .await
-        .unwrap();
+        .delete::<ValidatingAdmissionPolicyBinding>("freeze")
+        .await;
     // A later write of a policy returns once admission has seen both changes.
     let label = Patch::Merge(json!({"metadata": {"labels": {"bound": "no"}}}));
     cluster

@@ -22,11 +22,7 @@ async fn a_namespace_is_furnished_and_emptied() {
                     })
         })
         .await;
-    cluster
-        .client
-        .delete::<ConfigMap>(Some("team"), "kube-root-ca.crt", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<ConfigMap>("team/kube-root-ca.crt").await;
     cluster
         .until("the certificate again", || {
             cluster.get::<ConfigMap>("team/kube-root-ca.crt").is_some()
@@ -59,11 +55,7 @@ async fn a_namespace_is_furnished_and_emptied() {
                 == 2
         })
         .await;
-    cluster
-        .client
-        .delete::<Namespace>(None, "team", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Namespace>("team").await;
     cluster
         .until("its end", || cluster.get::<Namespace>("team").is_none())
         .await;
@@ -144,10 +136,7 @@ async fn network_policies_outlast_the_pods_of_a_terminating_namespace() {
     let policy =
         json!({"metadata": {"name": "a", "namespace": "team"}, "spec": {"podSelector": {}}});
     cluster.create::<NetworkPolicy>(policy).await;
-    client
-        .delete::<Namespace>(None, "team", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Namespace>("team").await;
     cluster
         .until("a report of what remains", || {
             !apps::fields::<Namespace>(&cluster, "/status/conditions/0/type").is_empty()

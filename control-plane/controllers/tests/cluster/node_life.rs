@@ -7,7 +7,7 @@ use std::time::Duration;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Endpoints, Node, Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use pintle_client::{DeleteParams, Patch};
+use pintle_client::Patch;
 use pintle_controllers::NodeLife;
 use serde_json::{Value, json};
 
@@ -319,11 +319,7 @@ async fn what_is_left_of_nodes_that_will_not_return_is_removed() {
         })
         .await;
     cluster.alive.lock().unwrap().remove("node3");
-    cluster
-        .client
-        .delete::<Node>(None, "node3", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Node>("node3").await;
     cluster
         .until("its pods elsewhere", || {
             cluster.pods_on("node3").is_empty()

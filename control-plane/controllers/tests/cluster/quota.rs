@@ -56,10 +56,7 @@ async fn finished_stuck_and_deleted_pods_are_released() {
         .await
         .unwrap();
     until_used(&cluster, usage("2", "1Gi")).await;
-    client
-        .delete::<Pod>(Some("default"), "stuck", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Pod>("default/stuck").await;
     until_used(&cluster, usage("2", "0")).await;
     cluster
         .patch::<Pod>("stuck", json!({"metadata": {"finalizers": null}}))

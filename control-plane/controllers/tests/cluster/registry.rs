@@ -59,10 +59,7 @@ async fn a_kind_registered_at_run_time_is_cleaned_up() {
     cluster.until("the leaf's deletion", || !has_leaf()).await;
     assert_eq!(count().await, 1);
 
-    client
-        .delete::<Namespace>(None, "shop", &params)
-        .await
-        .unwrap();
+    cluster.delete::<Namespace>("shop").await;
     cluster
         .until("the namespace's deletion", || {
             cluster.get::<Namespace>("shop").is_none()
@@ -143,10 +140,7 @@ async fn custom_resources_are_cleaned_up_without_their_conversion_webhook() {
         .unwrap();
     let widgets = client.dyn_informer(&any);
     let params = DeleteParams::default();
-    client
-        .delete::<Namespace>(None, "shop", &params)
-        .await
-        .unwrap();
+    cluster.delete::<Namespace>("shop").await;
     let mut events = widgets.subscribe();
     while widgets.list().len() != 1 {
         let event = tokio::time::timeout(Duration::from_mins(1), events.next());

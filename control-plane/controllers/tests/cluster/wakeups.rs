@@ -110,11 +110,7 @@ async fn a_namespace_waits_for_a_finalizer_but_not_for_the_retries_of_a_job() {
     cluster
         .until("2 pods", || cluster.all::<Pod>().len() == 2)
         .await;
-    let params = DeleteParams::default();
-    client
-        .delete::<Namespace>(None, "team", &params)
-        .await
-        .unwrap();
+    cluster.delete::<Namespace>("team").await;
     cluster
         .until("no Job", || cluster.all::<Job>().is_empty())
         .await;

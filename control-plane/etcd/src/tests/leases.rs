@@ -1,7 +1,5 @@
 //! Leases.
 
-use std::time::Duration;
-
 use pintle_proto::etcd::etcdserverpb as pb;
 use tokio_stream::StreamExt as _;
 use tonic::Code;

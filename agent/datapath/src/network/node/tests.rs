@@ -186,6 +186,16 @@ fn build(host: &Namespace, state: &Path, data_path: Option<DataPath>) -> std::sy
     })
 }
 
+fn build_with_data_path(
+    host: &Namespace,
+    state: &Path,
+    test: &TestNode,
+) -> (DataPath, std::sync::Arc<Node>) {
+    let config = test.config();
+    let data_path = host.run(|| DataPath::open(&config).unwrap());
+    (data_path.clone(), build(host, state, Some(data_path)))
+}
+
 fn attach(host: &Namespace, node: &std::sync::Arc<Node>, uid: &str, pod: &Namespace) -> Ipv4Addr {
     attach_with(host, node, uid, pod, Bandwidth::default())
 }

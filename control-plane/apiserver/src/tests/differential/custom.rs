@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use ::http::Method;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;

@@ -119,9 +119,7 @@ fn nobody_is_sent_to_endpoints_that_are_gone_however_fast_they_come_and_go() {
     };
     let state = tempfile::tempdir().unwrap();
     let host = Namespace::new();
-    let config = test.config();
-    let data_path = host.run(move || DataPath::open(&config).unwrap());
-    let node = build(&host, state.path(), Some(data_path.clone()));
+    let (data_path, node) = build_with_data_path(&host, state.path(), &test);
     let pods: Vec<(Namespace, Ipv4Addr)> = (0..ENDPOINTS + CLIENTS)
         .map(|at| {
             let pod = Namespace::new();

@@ -38,9 +38,7 @@ fn a_sidecar_sees_the_cluster_ip_also_after_a_restart_of_the_agent() {
     };
     let state = tempfile::tempdir().unwrap();
     let [host, meshed, plain, server] = [(); 4].map(|()| Namespace::new());
-    let config = test.config();
-    let data_path = host.run(move || DataPath::open(&config).unwrap());
-    let node = build(&host, state.path(), Some(data_path.clone()));
+    let (data_path, node) = build_with_data_path(&host, state.path(), &test);
     let plain_ip = attach(&host, &node, "plain", &plain);
     let server_ip = attach(&host, &node, "server", &server);
     let request = PodRequest {

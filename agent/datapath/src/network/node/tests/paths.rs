@@ -1,7 +1,6 @@
 //! Two nodes with real probes, on networks that lose some of their traffic.
 
 use std::process::Command;
-use std::time::Instant;
 
 use pintle_view::{Clock, ClusterState, EventSink};
 use socket2::{Domain, Protocol, Socket, Type};

@@ -182,9 +182,7 @@ fn node_ports_are_at_all_addresses_of_the_node() {
     link(&host, &outside);
     let (near, far) = (Ipv4Addr::new(203, 0, 113, 1), Ipv4Addr::new(203, 0, 113, 2));
     host.connect("second", near, &elsewhere, far);
-    let config = test.config();
-    let data_path = host.run(move || DataPath::open(&config).unwrap());
-    let node = build(&host, state.path(), Some(data_path.clone()));
+    let (data_path, node) = build_with_data_path(&host, state.path(), &test);
     let pod_ip = attach(&host, &node, "uid", &pod);
     pod.serve(80);
     outside.serve(80);
@@ -226,9 +224,7 @@ fn an_external_address_refuses_whom_no_endpoint_takes() {
     let mut lost = outside.run(|| TcpStream::connect((BALANCED, 80)).unwrap());
     ip(&host, "address del 198.51.100.1/32 dev uplink");
 
-    let config = test.config();
-    let data_path = host.run(move || DataPath::open(&config).unwrap());
-    let _node = build(&host, state.path(), Some(data_path.clone()));
+    let (data_path, _node) = build_with_data_path(&host, state.path(), &test);
     let external = |endpoints: &[Ipv4Addr]| {
         let mut changes = changes(endpoints);
         let service = adjusted(changes.remove(0), |spec| {
@@ -291,9 +287,7 @@ fn a_load_balancers_address_is_for_its_source_ranges() {
     let (host, pod, outside) = (Namespace::new(), Namespace::new(), Namespace::new());
     link(&host, &outside);
     ip(&outside, "route add 198.51.100.1 via 192.0.2.1");
-    let config = test.config();
-    let data_path = host.run(move || DataPath::open(&config).unwrap());
-    let node = build(&host, state.path(), Some(data_path.clone()));
+    let (data_path, node) = build_with_data_path(&host, state.path(), &test);
     let pod_ip = attach(&host, &node, "uid", &pod);
     pod.serve(80);
     let restricted = move |ranges: &[&str]| {
@@ -376,9 +370,7 @@ fn what_routers_say_of_a_packet_reaches_its_sender() {
     ip(&client, "route add default via 198.51.100.1");
     ip(&host, "route add 198.51.100.0/24 via 192.0.2.2");
 
-    let config = test.config();
-    let data_path = host.run(move || DataPath::open(&config).unwrap());
-    let node = build(&host, state.path(), Some(data_path.clone()));
+    let (data_path, node) = build_with_data_path(&host, state.path(), &test);
     let pod_ip = attach(&host, &node, "uid", &pod);
     super::policy::isolate(&host, &data_path, "uid");
     pod.run(|| {
@@ -428,9 +420,7 @@ fn replies_follow_a_next_hop_whose_hardware_address_changes() {
     let state = tempfile::tempdir().unwrap();
     let [host, pod, outside] = [(); 3].map(|()| Namespace::new());
     link(&host, &outside);
-    let config = test.config();
-    let data_path = host.run(move || DataPath::open(&config).unwrap());
-    let node = build(&host, state.path(), Some(data_path.clone()));
+    let (data_path, node) = build_with_data_path(&host, state.path(), &test);
     let pod_ip = attach(&host, &node, "uid", &pod);
     pod.serve(80);
     let mut services = test.synchroniser(data_path);

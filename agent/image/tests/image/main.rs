@@ -1,19 +1,12 @@
 //! The image store end to end: import in every form, pull, names, collection.
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-#[path = "image/gc.rs"]
 mod gc;
-#[path = "image/hostile.rs"]
 mod hostile;
-#[path = "image/mock.rs"]
 mod mock;
-#[path = "image/pulls.rs"]
 mod pulls;
-#[path = "image/resume.rs"]
 mod resume;
-#[path = "image/sharing.rs"]
 mod sharing;
-#[path = "image/unpack.rs"]
 mod unpack;
 
 use std::collections::BTreeMap;

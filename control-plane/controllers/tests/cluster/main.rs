@@ -43,67 +43,37 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-#[path = "../../../tests/harness/api.rs"]
+#[path = "../../../../tests/harness/api.rs"]
 mod api;
-#[path = "cluster/apps.rs"]
 mod apps;
-#[path = "cluster/autoscaling.rs"]
 mod autoscaling;
-#[path = "cluster/batch.rs"]
 mod batch;
-#[path = "cluster/crashing.rs"]
 mod crashing;
-#[path = "cluster/daemon_set.rs"]
 mod daemon_set;
-#[path = "cluster/device_allocation.rs"]
 mod device_allocation;
-#[path = "cluster/fencing.rs"]
 mod fencing;
-#[path = "cluster/gangs.rs"]
 mod gangs;
-#[path = "cluster/load_balancer.rs"]
 mod load_balancer;
-#[path = "cluster/local.rs"]
 mod local;
-#[path = "cluster/migration.rs"]
 mod migration;
-#[path = "cluster/mirroring.rs"]
 mod mirroring;
-#[path = "cluster/namespace.rs"]
 mod namespace;
-#[path = "cluster/node_life.rs"]
 mod node_life;
-#[path = "cluster/owners.rs"]
 mod owners;
-#[path = "cluster/quota.rs"]
 mod quota;
-#[path = "cluster/registry.rs"]
 mod registry;
-#[path = "cluster/resource_claims.rs"]
 mod resource_claims;
-#[path = "cluster/scheduling.rs"]
 mod scheduling;
-#[path = "cluster/service_cidrs.rs"]
 mod service_cidrs;
-#[path = "cluster/serving_bundle.rs"]
 mod serving_bundle;
-#[path = "cluster/settings.rs"]
 mod settings;
-#[path = "cluster/stateful_set.rs"]
 mod stateful_set;
-#[path = "cluster/storage.rs"]
 mod storage;
-#[path = "cluster/throttling.rs"]
 mod throttling;
-#[path = "cluster/upgrade.rs"]
 mod upgrade;
-#[path = "cluster/volume_binding.rs"]
 mod volume_binding;
-#[path = "cluster/volume_snapshots.rs"]
 mod volume_snapshots;
-#[path = "cluster/wakeups.rs"]
 mod wakeups;
-#[path = "cluster/work.rs"]
 mod work;
 
 struct Nobody;
@@ -312,6 +282,16 @@ impl Cluster {
     async fn create<K: Kind>(&self, object: Value) -> K {
         let object: K = pintle_kube_codec::Codec::from_json_value(&object).unwrap();
         self.client.create(&object).await.unwrap()
+    }
+
+    /// Deletes the object of a key, which is `NAMESPACE/NAME` or a name.
+    async fn delete<K: Kind>(&self, key: &str) {
+        let (namespace, name) = key.split_once('/').unzip();
+        let params = DeleteParams::default();
+        let deleted = self
+            .client
+            .delete::<K>(namespace, name.unwrap_or(key), &params);
+        deleted.await.unwrap();
     }
 
     async fn patch<K: Kind>(&self, name: &str, patch: Value) {
@@ -646,11 +626,7 @@ async fn a_deployment_becomes_reachable_scales_rolls_and_goes() {
     );
 
     let victim = cluster.all::<Pod>()[0].metadata.name.clone().unwrap();
-    cluster
-        .client
-        .delete::<Pod>(Some("default"), &victim, &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Pod>(&format!("default/{victim}")).await;
     cluster
         .until("a replacement", || {
             cluster.web_is_complete(2)
@@ -662,11 +638,7 @@ async fn a_deployment_becomes_reachable_scales_rolls_and_goes() {
         })
         .await;
 
-    cluster
-        .client
-        .delete::<Deployment>(Some("default"), "web", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Deployment>("default/web").await;
     cluster
         .until("an empty cluster", || {
             cluster.all::<ReplicaSet>().is_empty() && cluster.all::<Pod>().is_empty()
@@ -675,11 +647,7 @@ async fn a_deployment_becomes_reachable_scales_rolls_and_goes() {
     cluster
         .until("no endpoints", || cluster.ready_endpoints().is_empty())
         .await;
-    cluster
-        .client
-        .delete::<Service>(Some("default"), "web", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Service>("default/web").await;
     cluster
         .until("no slices", || {
             cluster.get::<Endpoints>("default/web").is_none()
@@ -695,20 +663,7 @@ async fn a_deployment_becomes_reachable_scales_rolls_and_goes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_policies() {
     let cluster = Cluster::start().await;
-    let delete = async |policy| {
-        cluster
-            .client
-            .delete::<Deployment>(
-                Some("default"),
-                "web",
-                &DeleteParams {
-                    propagation_policy: Some(policy),
-                    ..DeleteParams::default()
-                },
-            )
-            .await
-            .unwrap();
-    };
+    let delete = |policy| apps::delete::<Deployment>(&cluster, "web", Some(policy));
     cluster.create_web(2).await;
     cluster.until("2 pods", || cluster.web_is_complete(2)).await;
     delete(PropagationPolicy::Foreground).await;
@@ -773,11 +728,7 @@ async fn nodes_get_ranges_and_a_pending_pod_wakes_when_the_reason_goes() {
             range("node2").as_deref() == Some("10.244.1.0/24")
         })
         .await;
-    cluster
-        .client
-        .delete::<Node>(None, "node2", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Node>("node2").await;
     let cordon = |on: bool| Patch::Merge(json!({"spec": {"unschedulable": on}}));
     cluster
         .client
@@ -842,11 +793,7 @@ async fn controllers_may_be_stopped_at_any_moment() {
             cluster.web_is_complete(20) && cluster.all::<Pod>().len() == 20
         })
         .await;
-    cluster
-        .client
-        .delete::<Deployment>(Some("default"), "web", &DeleteParams::default())
-        .await
-        .unwrap();
+    cluster.delete::<Deployment>("default/web").await;
     cluster.restart_controllers();
     cluster
         .until("nothing left", || {
