@@ -1,5 +1,5 @@
 # Written by `cargo xtask budget --record`; see "Budget" in xtask/README.md.
-# code: KiB of each crate in the release binary. steps, tests: percent of the time of `cargo xtask test`.
+# lines: lines of Rust in each crate. code: KiB of each crate in the release binary.
 code:
   figures:
     (C runtime): 0.2
@@ -268,3 +268,66 @@ code:
     pintle_session: "from 1745.4 to 1840.3 KiB: Kubernetes v1.37's kinds and fields, and the roots and ports that why checks"
     pintle_transfer: "from 211.2 to 304.3 KiB: endpoint patches, shared session encodings, the controllers' indexes and the release of start-up code"
     pintle_view: "from 577.8 to 612.4 KiB: Kubernetes v1.37's kinds and fields, and the roots and ports that why checks"
+lines:
+  figures:
+    (total): 655681.0
+    agent: 43911.0
+    agent-ebpf: 12052.0
+    agent-ebpf/abi: 2363.0
+    agent/bgp: 2038.0
+    agent/bgp/fuzz: 5.0
+    agent/cmd: 21861.0
+    agent/cri: 4710.0
+    agent/datapath: 73325.0
+    agent/host: 646.0
+    agent/image: 10604.0
+    agent/runtime: 8792.0
+    agent/shim: 8827.0
+    agent/upgrade: 2667.0
+    agent/view: 5578.0
+    agent/volumes: 21835.0
+    control-plane: 25596.0
+    control-plane/api: 35046.0
+    control-plane/apiserver: 57910.0
+    control-plane/backup: 6917.0
+    control-plane/cel: 7799.0
+    control-plane/client: 2882.0
+    control-plane/controllers: 39688.0
+    control-plane/datastore: 5397.0
+    control-plane/etcd: 5106.0
+    control-plane/explain: 22582.0
+    control-plane/fuzz: 25.0
+    control-plane/import: 13525.0
+    control-plane/pki: 2495.0
+    control-plane/rest: 2157.0
+    control-plane/scheduler: 19283.0
+    control-plane/session: 8685.0
+    control-plane/store: 33564.0
+    control-plane/store/fuzz: 30.0
+    control-plane/structural: 5377.0
+    control-plane/transfer: 9312.0
+    control-plane/ui: 1557.0
+    proto: 722.0
+    proto/fencing: 1748.0
+    proto/http: 1070.0
+    proto/inotify: 103.0
+    proto/kube-codec: 137.0
+    proto/kube-types: 26403.0
+    proto/macros: 97.0
+    proto/metrics: 796.0
+    proto/progress: 525.0
+    proto/reason: 185.0
+    proto/streaming: 2417.0
+    proto/supervisor: 979.0
+    proto/tls: 1439.0
+    proto/util: 1702.0
+    proto/yaml: 792.0
+    tests: 4227.0
+    tests/cluster: 24779.0
+    tests/controller: 82.0
+    tests/formats: 690.0
+    tests/lab: 5263.0
+    tests/needs: 194.0
+    tests/privileged: 12506.0
+    tests/wait: 109.0
+    xtask: 44569.0
