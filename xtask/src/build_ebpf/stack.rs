@@ -1,7 +1,7 @@
 //! How much stack and how many maps the BPF programs use, with all that they call.
 //!
 //! Reads the object and changes nothing. Linux before 6.9 counts each function in steps of 32 bytes, so that
-//! programs which a newer one takes can be too much for 6.1. Who reacts next: whoever builds them.
+//! programs which a newer one takes can be too much for 6.1.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,6 @@
 //! Lines the BPF programs write, when they are built to write any.
 //!
-//! Watches the ring buffer such programs have; changes nothing. Who reacts next: whoever reads
-//! the agent's log at level debug.
+//! Watches the ring buffer such programs have; changes nothing.
 
 use std::os::fd::AsFd;
 

@@ -1,7 +1,7 @@
 //! Says which annotations about a Service's load balancing mean nothing, so that nobody believes in them.
 //!
 //! Looks at a Service that appears or whose annotations change, and records an Event about each; the API
-//! refuses new ones, but an earlier release has stored any. Who reacts next: whoever reads `kubectl describe service`.
+//! refuses new ones, but an earlier release has stored any.
 
 use k8s_openapi::api::core::v1::Service;
 use pintle_client::{EventRecorder, InformerEvent};

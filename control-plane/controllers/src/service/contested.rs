@@ -1,7 +1,7 @@
 //! Says whose an external address is that several Services name, so that nobody wonders who answers there.
 //!
 //! Looks at each Service that appears or changes, and records an Event about the one that is not reached at
-//! a port. Who reacts next: whoever reads `kubectl describe service`. The nodes find the same by themselves.
+//! a port. The nodes find the same by themselves.
 
 use k8s_openapi::api::core::v1::Service;
 use pintle_client::{EventRecorder, Informer, InformerEvent, object_key};

@@ -1,7 +1,7 @@
 //! The endpoints controller: keeps the older `Endpoints` object of each Service for those who still
 //! read it (`kubectl get endpoints`, old proxies).
 //!
-//! Watches: Services, Pods, Nodes and Endpoints. Changes: Endpoints. Who reacts next: nobody in Pintle.
+//! Watches: Services, Pods, Nodes and Endpoints. Changes: Endpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

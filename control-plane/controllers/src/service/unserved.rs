@@ -1,7 +1,7 @@
 //! Says of which ports of a Service no node takes care, so that nobody waits for what will not come.
 //!
 //! Looks at a Service that appears or whose ports change, and records an Event about it; the API warns
-//! who writes it. Who reacts next: whoever reads `kubectl describe service`.
+//! who writes it.
 
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use pintle_client::{EventRecorder, InformerEvent};
