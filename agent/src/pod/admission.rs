@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::{Containers as _, HostPort};
 use pintle_kube_types::{Quantity, device_claims, placement, resize, resource_list};
 use pintle_util::sort::CollectTree as _;
 
@@ -43,22 +44,6 @@ pub struct Share {
     ports: Vec<HostPort>,
 }
 
-#[derive(Clone, Debug)]
-struct HostPort {
-    /// `None`: all addresses.
-    address: Option<String>,
-    protocol: String,
-    number: i32,
-}
-
-impl HostPort {
-    fn conflicts_with(&self, other: &Self) -> bool {
-        self.number == other.number
-            && self.protocol == other.protocol
-            && (self.address.is_none() || other.address.is_none() || self.address == other.address)
-    }
-}
-
 impl Share {
     /// Only the host ports.
     #[must_use]
@@ -83,7 +68,7 @@ impl Share {
             .chain([("pods".to_owned(), 1)]);
         Self {
             requests: requests.collect_tree(),
-            ports: host_ports(spec),
+            ports: spec.host_ports().collect(),
         }
     }
 
@@ -111,24 +96,6 @@ fn amount(name: &str, quantity: &Quantity) -> i64 {
     } else {
         quantity.value()
     }
-}
-
-fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
-    let init = spec.init_containers.iter().flatten();
-    let sidecars = init.filter(|container| container.restart_policy.as_deref() == Some("Always"));
-    let ports = sidecars
-        .chain(&spec.containers)
-        .flat_map(|container| container.ports.iter().flatten());
-    ports
-        .filter_map(|port| {
-            let address = port.host_ip.clone();
-            Some(HostPort {
-                number: port.host_port.filter(|number| *number > 0)?,
-                address: address.filter(|ip| !matches!(ip.as_str(), "" | "0.0.0.0" | "::")),
-                protocol: port.protocol.as_deref().unwrap_or("TCP").to_owned(),
-            })
-        })
-        .collect()
 }
 
 /// Checks what depends neither on the Node object nor on other pods.
