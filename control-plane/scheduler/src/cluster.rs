@@ -6,14 +6,13 @@ use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
 use k8s_openapi::api::core::v1::{Node, Taint};
+use pintle_kube_types::access::HostPort;
 use pintle_kube_types::storage::LocalDisk;
 
 use crate::Scoring;
 use crate::framework::{Plugin, PluginState, PreBind};
 use crate::plugins::image_locality::Images;
-use crate::pod::{
-    Constraint, HostPort, Labels, Namespaces, PodInfo, PodSelector, Term, label_hash,
-};
+use crate::pod::{Constraint, Labels, Namespaces, PodInfo, PodSelector, Term, label_hash};
 use crate::preemption::Budgets;
 use crate::resources::{Resources, UNATTAINABLE};
 

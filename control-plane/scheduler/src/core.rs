@@ -210,7 +210,7 @@ fn scan(
 
 /// The result of all filters on each node that exists.
 pub(crate) fn verdicts(cluster: &mut Cluster, prepared: &Prepared) -> Vec<(NodeId, Option<Unfit>)> {
-    if let Some(name) = node_rules::only_node(&prepared.pod) {
+    if let Some(name) = node_rules::only_node(&prepared.pod.pod) {
         let named = cluster.node_id(name);
         let unfit = named.and_then(|node| check(cluster, prepared, node));
         let verdict = |node| match named {
@@ -236,7 +236,7 @@ pub(crate) fn select(
     tie: u64,
 ) -> Result<NodeId, Failure> {
     let pod = &prepared.pod;
-    let only = node_rules::only_node(pod).map(|name| cluster.node_id(name));
+    let only = node_rules::only_node(&pod.pod).map(|name| cluster.node_id(name));
     if let Some(node) = only.unwrap_or_else(|| cluster.nomination(pod.uid()))
         && check(cluster, prepared, node).is_none()
     {

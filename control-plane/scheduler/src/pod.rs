@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use pintle_client::PodView;
 use pintle_client::pod::SpecView;
+use pintle_kube_types::access::{Containers as _, HostPort};
 use pintle_kube_types::device_claims::{self, ClaimName};
 use pintle_kube_types::selector::Operator;
 use pintle_kube_types::{LabelSelector, placement};
@@ -21,9 +22,6 @@ pub(crate) type Labels = BTreeMap<String, String>;
 
 /// The labels of each namespace.
 pub(crate) type Namespaces = foldhash::HashMap<String, Labels>;
-
-/// A host port: address (empty for all), protocol, number.
-pub(crate) type HostPort = (String, String, i32);
 
 /// The index key of a label. A pod's namespace counts as a label with the empty key.
 pub(crate) fn label_hash(key: &str, value: &str) -> u64 {
@@ -197,7 +195,7 @@ impl PodInfo {
             priority: spec.and_then(|spec| spec.priority).unwrap_or(0),
             requests: resources::pod_requests(&pod),
             weight: resources::pod_weight(&pod),
-            ports: spec.map_or_default(host_ports),
+            ports: pod.host_ports().collect(),
             terms: spec.map_or_default(|spec| terms(spec, namespace).into()),
             constraints: (constraints.into_iter().flatten())
                 .map(|constraint| Constraint::new(constraint, &pod))
@@ -323,23 +321,6 @@ pub(crate) fn awaits_claims(pod: &PodView) -> bool {
     device_claims::of_pod(pod)
         .iter()
         .any(|it| it.1 == ClaimName::Pending)
-}
-
-fn host_ports(spec: &SpecView) -> Vec<HostPort> {
-    let init = spec.init_containers.iter().flatten();
-    let sidecars = init.filter(|container| container.is_sidecar());
-    (spec.containers.iter().chain(sidecars))
-        .flat_map(|container| container.ports.iter().flatten())
-        .filter_map(|port| {
-            let number = port.host_port.filter(|number| *number > 0)?;
-            let address = match port.host_ip.as_deref() {
-                None | Some("" | "0.0.0.0" | "::") => String::new(),
-                Some(address) => address.to_owned(),
-            };
-            let protocol = port.protocol.as_deref().unwrap_or("TCP").to_owned();
-            Some((address, protocol, number))
-        })
-        .collect()
 }
 
 /// A pod compared by its node selector, node affinity and tolerations only.

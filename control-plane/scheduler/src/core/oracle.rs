@@ -145,7 +145,7 @@ impl Naive {
     }
 
     pub(crate) fn check(&self, pod: &PodInfo, node: &str) -> Option<Unfit> {
-        if node_rules::only_node(pod).is_some_and(|only| only != node) {
+        if node_rules::only_node(&pod.pod).is_some_and(|only| only != node) {
             return Some(Unfit::NotNamed);
         }
         node_rules::filter(pod, &self.info(node))

@@ -111,7 +111,7 @@ impl Snapshot {
     /// The verdict on each node for an unbound pod; only that on its own node, if its affinity names one.
     pub fn verdicts(&mut self, pod: &PodView) -> Vec<Verdict> {
         let prepared = self.prepare(pod);
-        let ids: Vec<NodeId> = match node_rules::only_node(&PodInfo::new(Arc::new(pod.clone()))) {
+        let ids: Vec<NodeId> = match node_rules::only_node(pod) {
             Some(name) => self.cluster.node_id(name).into_iter().collect(),
             None => self.cluster.nodes().map(|(id, _)| id).collect(),
         };
@@ -205,7 +205,7 @@ impl Snapshot {
         let Some(unfit) = core::check(&mut self.cluster, prepared, node) else {
             return Ok(node);
         };
-        let taint = rejection::untolerated(&prepared.pod, self.cluster.node(node));
+        let taint = node_rules::untolerated(&prepared.pod, self.cluster.node(node));
         Err(match (unfit, taint) {
             (Unfit::Taint, Some(taint)) => format!("it does not tolerate the taint {}", taint.key),
             _ => rejection::reasons(prepared, unfit),

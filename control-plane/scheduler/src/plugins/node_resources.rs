@@ -3,16 +3,18 @@
 
 use foldhash::HashSet;
 
+use pintle_kube_types::access::HostPort;
 use pintle_reason as reason;
 
 use super::{MAX_SCORE, Unfit};
 use crate::Scoring;
 use crate::cluster::NodeInfo;
-use crate::pod::{HostPort, PodInfo};
+use crate::pod::PodInfo;
 use crate::resources::Resources;
 
-fn clash(a: &HostPort, b: &HostPort) -> bool {
-    a.2 == b.2 && a.1 == b.1 && (a.0.is_empty() || b.0.is_empty() || a.0 == b.0)
+/// The first of the `wanted` ports that conflicts with one of the `taken`.
+pub(crate) fn conflict<'a>(wanted: &'a [HostPort], taken: &[HostPort]) -> Option<&'a HostPort> {
+    (wanted.iter()).find(|port| taken.iter().any(|other| port.conflicts_with(other)))
 }
 
 /// Pods with more resources than bits share the last one.
@@ -41,7 +43,7 @@ pub(crate) fn amount(resources: &Resources, name: &str) -> i64 {
 }
 
 pub(crate) fn filter(pod: &PodInfo, node: &NodeInfo, claimed: &HashSet<String>) -> Option<Unfit> {
-    if (pod.ports.iter()).any(|wanted| node.ports.iter().any(|taken| clash(wanted, taken))) {
+    if conflict(&pod.ports, &node.ports).is_some() {
         return Some(Unfit::Ports);
     }
     fit(pod, node, &node.requested, node.pod_count, claimed)
@@ -155,12 +157,20 @@ fn balance(pod: &PodInfo, node: &NodeInfo) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use std::slice::from_ref;
+
     use super::*;
 
     #[test]
     fn ports_clash_by_protocol_number_and_address() {
-        let port = |address: &str, protocol: &str, number| {
-            (address.to_owned(), protocol.to_owned(), number)
+        let port = |address: &str, protocol: &str, number| HostPort {
+            address: (!address.is_empty()).then(|| address.to_owned()),
+            protocol: protocol.to_owned(),
+            number,
+            target: 8080,
+        };
+        let clash = |wanted: &HostPort, taken: &HostPort| {
+            conflict(from_ref(wanted), from_ref(taken)).is_some()
         };
         assert!(clash(&port("", "TCP", 80), &port("10.0.0.1", "TCP", 80)));
         assert!(!clash(

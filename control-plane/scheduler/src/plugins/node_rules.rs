@@ -1,6 +1,7 @@
 //! NodeUnschedulable, TaintToleration and NodeAffinity: what depends on the Node object alone.
 
 use k8s_openapi::api::core::v1::{NodeSelectorTerm, Taint};
+use pintle_kube_types::access::PodFields;
 use pintle_kube_types::placement::{self, tolerates};
 
 use super::{MAX_SCORE, Unfit, add_scores};
@@ -10,10 +11,15 @@ use crate::pod::PodInfo;
 const TAINT_WEIGHT: i64 = 3;
 const AFFINITY_WEIGHT: i64 = 2;
 
-pub(crate) fn tolerates_taints(pod: &PodInfo, node: &NodeInfo) -> bool {
+/// The first taint that keeps the pod off the node.
+pub(crate) fn untolerated<'a>(pod: &PodInfo, node: &'a NodeInfo) -> Option<&'a Taint> {
     (node.taints().iter())
         .filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"))
-        .all(|taint| tolerates(&pod.pod, taint))
+        .find(|taint| !tolerates(&pod.pod, taint))
+}
+
+pub(crate) fn tolerates_taints(pod: &PodInfo, node: &NodeInfo) -> bool {
+    untolerated(pod, node).is_none()
 }
 
 pub(crate) fn filter(pod: &PodInfo, node: &NodeInfo) -> Option<Unfit> {
@@ -23,7 +29,7 @@ pub(crate) fn filter(pod: &PodInfo, node: &NodeInfo) -> Option<Unfit> {
         ..Taint::default()
     };
     // A pod that tolerates the cordon would return after each eviction.
-    let is_barred = || node.label(placement::RETIRING).is_some() && only_node(pod).is_none();
+    let is_barred = || node.label(placement::RETIRING).is_some() && only_node(&pod.pod).is_none();
     if node.node.is_none() {
         Some(Unfit::Absent)
     } else if node.is_cordoned() && (!tolerates(&pod.pod, &cordon()) || is_barred()) {
@@ -47,8 +53,8 @@ fn named(term: &NodeSelectorTerm) -> Option<&str> {
 }
 
 /// The node that every required term names, as in the pods of a DaemonSet.
-pub(crate) fn only_node(pod: &PodInfo) -> Option<&str> {
-    let affinity = placement::affinity(&pod.pod)?;
+pub(crate) fn only_node(pod: &impl PodFields) -> Option<&str> {
+    let affinity = placement::affinity(pod)?;
     let required = &affinity.required_during_scheduling_ignored_during_execution;
     let (first, others) = required.as_ref()?.node_selector_terms.split_first()?;
     named(first).filter(|name| others.iter().all(|term| named(term) == Some(name)))

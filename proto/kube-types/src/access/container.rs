@@ -76,6 +76,7 @@ impl HostPort {
     }
 
     /// Whether two pods with these ports cannot share a node.
+    #[inline]
     pub fn conflicts_with(&self, other: &Self) -> bool {
         self.number == other.number
             && self.protocol == other.protocol

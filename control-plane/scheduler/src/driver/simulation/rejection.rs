@@ -5,16 +5,15 @@
 use k8s_openapi::api::core::v1::Taint;
 use pintle_client::{PodView, object_key};
 use pintle_kube_types::Quantity;
-use pintle_kube_types::access::{Containers as _, HostPort};
-use pintle_kube_types::placement::tolerates;
+use pintle_kube_types::access::HostPort;
 use pintle_kube_types::quantity::Format;
 use pintle_kube_types::resource_list::ResourceList;
 use pintle_reason as reason;
 use pintle_util::sort::CollectTree as _;
 
-use crate::cluster::{Cluster, NodeId, NodeInfo};
+use crate::cluster::{Cluster, NodeId};
 use crate::core::{Prepared, Reasons};
-use crate::plugins::{Unfit, inter_pod_affinity, node_resources, pod_topology_spread};
+use crate::plugins::{Unfit, inter_pod_affinity, node_resources, node_rules, pod_topology_spread};
 use crate::pod::{Effect, PodInfo};
 use crate::resources;
 
@@ -130,7 +129,7 @@ impl Scope {
             reason::NODE_AFFINITY,
             reason::NOT_NAMED,
         ];
-        if of_node.iter().any(|template| template.is_in(text)) {
+        if of_node.iter().any(|template| template.is_in(text)) || reason::TAINT_0_1.is_in(text) {
             return Some(Self::Nodes);
         }
         if reason::INSUFFICIENT.is_in(text)
@@ -180,19 +179,14 @@ impl Rejection {
         let info = cluster.node(node);
         match unfit {
             Unfit::Cordoned => Some(Self::Cordoned),
-            Unfit::Taint => untolerated(pod, info).cloned().map(Self::Taint),
+            Unfit::Taint => node_rules::untolerated(pod, info).cloned().map(Self::Taint),
             Unfit::NodeAffinity => Some(Self::NodeAffinity),
             Unfit::Ports => {
                 let mut others = cluster
                     .pods_on(node)
                     .chain(cluster.nominated_before(pod, node));
                 others.find_map(|other| {
-                    let port = pod.pod.host_ports().find(|port| {
-                        other
-                            .pod
-                            .host_ports()
-                            .any(|taken| port.conflicts_with(&taken))
-                    })?;
+                    let port = node_resources::conflict(&pod.ports, &other.ports)?.clone();
                     let holder = object_key(&other.pod.metadata);
                     Some(Self::HostPort { port, holder })
                 })
@@ -225,12 +219,6 @@ impl Rejection {
             }
         }
     }
-}
-
-/// The first taint that keeps the pod off the node.
-pub(super) fn untolerated<'a>(pod: &PodInfo, node: &'a NodeInfo) -> Option<&'a Taint> {
-    let mut taints = node.taints().iter();
-    taints.find(|taint| taint.effect != "PreferNoSchedule" && !tolerates(&pod.pod, taint))
 }
 
 /// The scheduler's reasons for one node, without their counts.
