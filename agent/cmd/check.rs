@@ -150,7 +150,7 @@ fn all(plan: &Plan, is_root: bool, forecast: Option<(&Instance, &Runtime)>) -> V
     } else {
         checks.push(needs_root("kernel"));
     }
-    checks.extend(fitness::cgroups(parent));
+    checks.extend(fitness::cgroups(parent, &settings.instance_id()));
     checks.push(file_system::of_data(
         &settings.data_dir,
         &settings.resources.eviction,

@@ -29,6 +29,7 @@ mod clock;
 mod config;
 mod erase;
 mod ranges;
+mod reboot;
 
 // Layer: the running instance
 mod admin;
@@ -112,7 +113,9 @@ fn main() -> ExitCode {
         Some(word) if word == pintle_import::COPY_COMMAND => {
             return pintle_volumes::local::pipe::main(args);
         }
-        Some(word) if word == DESCRIBE => return version::describe(),
+        Some(word) if word == DESCRIBE => {
+            return exit_code(reboot::require_of_staging_node().and_then(|()| version::describe()));
+        }
         Some(word) if word == pintle_volumes::freeze::WATCHDOG_COMMAND => {
             return pintle_volumes::freeze::watchdog(args);
         }
@@ -135,7 +138,12 @@ fn main() -> ExitCode {
     {
         return cni::plugin();
     }
-    match cli.and_then(with_start_flags).and_then(run) {
+    exit_code(cli.and_then(with_start_flags).and_then(run))
+}
+
+/// Prints the error of a command that has failed.
+fn exit_code(outcome: Result<()>) -> ExitCode {
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         // Whoever read our output has seen enough, as `head` does.
         Err(error) if is_closed_output(&error) => ExitCode::SUCCESS,
@@ -204,6 +212,7 @@ fn run(cli: Cli) -> Result<()> {
     match cli.command {
         Command::Up(up) => {
             need_root("up", "a node creates namespaces, cgroups and BPF programs")?;
+            reboot::require(&cli.instance)?;
             if up.systemd {
                 systemd::server(&cli.instance, *up)?;
                 check::warn_of_unit(&cli.instance);
@@ -217,6 +226,7 @@ fn run(cli: Cli) -> Result<()> {
                 "agent",
                 "a node creates namespaces, cgroups and BPF programs",
             )?;
+            reboot::require(&cli.instance)?;
             if agent.systemd {
                 systemd::agent(&cli.instance, *agent)?;
                 check::warn_of_unit(&cli.instance);
@@ -230,6 +240,7 @@ fn run(cli: Cli) -> Result<()> {
                 "cri",
                 "a runtime creates namespaces, cgroups and BPF programs",
             )?;
+            reboot::require(&cli.instance)?;
             identity::refuse_if_missing(&cli.instance)?;
             if cri.detach {
                 let settings = config::Settings::of_cri(&cli.instance, &cri)?;
@@ -242,10 +253,12 @@ fn run(cli: Cli) -> Result<()> {
         Command::Check(args) => check::run(&cli.instance, *args, command_runtime()?),
         Command::Down => {
             need_root("down", "it stops pods and cleans up this host")?;
+            reboot::require(&cli.instance)?;
             command_runtime()?.block_on(down::down(&cli.instance))
         }
         Command::Reset { yes, force } => {
             need_root("reset", "it stops pods and removes the cluster's data")?;
+            reboot::require(&cli.instance)?;
             command_runtime()?.block_on(Box::pin(reset::run(&cli.instance, yes, force)))
         }
         Command::Status { output } => {

@@ -1,7 +1,6 @@
 //! `pintle version`: the release, the Kubernetes API version and the commit.
 
 use std::io::{self, Write};
-use std::process::ExitCode;
 
 use pintle_control_plane::run::kubernetes_version;
 use pintle_upgrade::staged::build::Build;
@@ -26,15 +25,9 @@ pub(crate) fn text() -> String {
     render(Output::Text, commit()) + "\n"
 }
 
-/// Entry point of `--describe-build`, which the release that upgrades to this one calls.
-pub(crate) fn describe() -> ExitCode {
-    match Build::own(COMMIT).and_then(|it| Ok(serde_json::to_writer(io::stdout(), &it)?)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("pintle: {}", pintle_util::error::chain(&error));
-            ExitCode::FAILURE
-        }
-    }
+/// The output of `--describe-build`, which the release that upgrades to this one calls.
+pub(crate) fn describe() -> anyhow::Result<()> {
+    Ok(serde_json::to_writer(io::stdout(), &Build::own(COMMIT)?)?)
 }
 
 fn render(output: Output, commit: Option<&str>) -> String {

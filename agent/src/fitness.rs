@@ -55,7 +55,10 @@ pub fn kernel(cgroup_parent: Option<&Path>, connects_pods: bool) -> Vec<Check> {
 }
 
 /// Whether pods would get cgroups, and with which controllers.
-pub fn cgroups(parent: Option<&Path>) -> Vec<Check> {
+pub fn cgroups(parent: Option<&Path>, instance_id: &str) -> Vec<Check> {
+    if let Err(error) = preflight::require_rebooted(parent, instance_id) {
+        return vec![refusal("cgroups", &error)];
+    }
     let root = match preflight::cgroup_root(parent) {
         Ok(root) => root,
         Err(error) => return vec![refusal("cgroups", &error)],

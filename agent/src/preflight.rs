@@ -42,6 +42,15 @@ pub enum PreflightError {
     /// The mount table cannot be read.
     #[error("failed to read the mount table: is /proc mounted?")]
     Mounts(#[source] std::io::Error),
+    /// The instance has this cgroup, which [`require_rebooted`] looks for. `pintle upgrade` shows only one line of an error.
+    #[error(
+        "reboot this node first: the cgroup {0} shows that it may still run pods and BPF programs of \
+         Pintle 0.4.0 or earlier, which this release can neither adopt nor remove"
+    )]
+    NeedsReboot(PathBuf),
+    /// It is unknown whether that cgroup exists.
+    #[error("failed to look for the cgroup {0}")]
+    Lookup(PathBuf, #[source] std::io::Error),
     /// The kernel refuses BPF.
     #[error(
         "cgroup BPF is unavailable, and the Service data path requires it: the kernel must have \
@@ -70,10 +79,39 @@ pub enum PreflightError {
 }
 
 /// Probes the kernel. `connects_pods`: the pod network is Pintle's, and not that of CNI plugins.
-pub fn check(cgroup_parent: Option<&Path>, connects_pods: bool) -> Result<Host, PreflightError> {
+pub fn check(
+    cgroup_parent: Option<&Path>,
+    instance_id: &str,
+    connects_pods: bool,
+) -> Result<Host, PreflightError> {
     let cgroup_root = cgroup_root(cgroup_parent)?;
+    require_rebooted(Some(&cgroup_root), instance_id)?;
     check_kernel(Some(&cgroup_root), connects_pods)?;
     Ok(Host { cgroup_root })
+}
+
+/// Refuses an instance that may still have shims, BPF maps or addresses of 0.4.0 or earlier.
+///
+/// Those releases create the cgroup `pintle-ID` before anything else. 0.5.0 and 0.6.0 go on using it, and only a reboot
+/// or their `pintle down` removes it. Otherwise they name it `pintle-ID-kubepods`, as this release does.
+pub fn require_rebooted(
+    cgroup_parent: Option<&Path>,
+    instance_id: &str,
+) -> Result<(), PreflightError> {
+    let parent = match cgroup_parent {
+        // It need not exist: after a reboot, something else may have yet to create it.
+        Some(parent) => parent.to_owned(),
+        None => match cgroup_root(None) {
+            Err(PreflightError::NoCgroupV2) => return Ok(()),
+            root => root?,
+        },
+    };
+    let cgroup = parent.join(format!("pintle-{instance_id}"));
+    match cgroup.try_exists() {
+        Ok(false) => Ok(()),
+        Ok(true) => Err(PreflightError::NeedsReboot(cgroup)),
+        Err(source) => Err(PreflightError::Lookup(cgroup, source)),
+    }
 }
 
 /// The kernel's release appears in the errors, and decides nothing.
@@ -141,6 +179,24 @@ fn v2_mount(mounts: Vec<Mount>) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_instances_own_old_cgroup_or_a_failed_lookup_is_refused() {
+        let parent = tempfile::tempdir().unwrap();
+        let check = || require_rebooted(Some(parent.path()), "a");
+        for name in ["pintle-a-kubepods", "pintle-a-shims", "pintle-b"] {
+            std::fs::create_dir(parent.path().join(name)).unwrap();
+        }
+        check().unwrap();
+        require_rebooted(Some(&parent.path().join("absent")), "a").unwrap();
+
+        let cgroup = parent.path().join("pintle-a");
+        std::os::unix::fs::symlink(&cgroup, &cgroup).unwrap();
+        assert!(matches!(check(), Err(PreflightError::Lookup(..))));
+        std::fs::remove_file(&cgroup).unwrap();
+        std::fs::create_dir(&cgroup).unwrap();
+        assert!(matches!(check(), Err(PreflightError::NeedsReboot(_))));
+    }
 
     #[test]
     fn finds_the_v2_mount_among_v1_ones() {

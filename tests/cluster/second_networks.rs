@@ -95,7 +95,7 @@ fn pod(name: &str, networks: &str) -> Value {
     })
 }
 
-pub(crate) fn create(server: &Node, name: &str, networks: &str) {
+fn create(server: &Node, name: &str, networks: &str) {
     server.apply(&pod(name, networks).to_string());
 }
 
@@ -174,6 +174,34 @@ fn a_macvlan_pod_is_reached_from_the_lan_also_after_a_reboot() {
     assert!(server.down().status.success());
     assert_eq!(leases(&server, "lan"), 0);
     assert_eq!(server.traces(), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "full: starts a node three times"]
+fn a_running_pod_keeps_its_interfaces_until_its_next_sandbox() {
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
+    let (mut server, _client) = prepare(&lan);
+    start(&mut server);
+    let mut plain = pod("web", "");
+    plain["metadata"]["annotations"].take();
+    server.apply(&plain);
+    let routes = ready(&server, "web").ip("route\nrule").unwrap();
+
+    define(&server, "lan", &[macvlan(&server, 100)]);
+    server.kubectl("annotate pod web k8s.v1.cni.cncf.io/networks=lan");
+    server.restart(Signal::SIGTERM);
+    await_event(&server, "web", "started without the interfaces");
+    assert_eq!(ready(&server, "web").ip("route\nrule").unwrap(), routes);
+    assert_eq!(server.field("pod/web", "{..restartCount}"), "0");
+
+    server.reboot();
+    server.up();
+    server.wait("the pod has the interface", |server| {
+        let shown = server.try_kubectl("exec web -- ip link show net1");
+        shown.status.success()
+    });
 }
 
 /// Whether a datagram comes back from the address that it was sent to. The `client` may have asked others before.

@@ -1,5 +1,6 @@
 //! Upgrades from each release, whose binaries the environment names (`cargo xtask released [VERSION]` builds one and
-//! prints the path). Only the last release can share a cluster with this build.
+//! prints the path). Only the last release can share a cluster with this build, and a node of 0.4.0 or earlier has to
+//! reboot before it runs this build.
 //!
 //! To extend the tests, add objects to `tests/manifests/upgrade.yaml`: [`Inventory`] finds and
 //! compares them. Checks that hold at every stage go in [`Workloads::assert_undisturbed`], and those
@@ -15,8 +16,8 @@ mod firewall;
 mod gangs;
 mod inventory;
 mod isolation;
-mod networks;
 mod promise;
+mod reboot;
 mod rolling;
 
 use std::fs;
@@ -26,7 +27,7 @@ use std::path::PathBuf;
 use nix::sys::signal::Signal;
 use pintle_lab::{Lan, Netns};
 
-use crate::harness::node::{DEMO_IMAGES, Node, Start as _, cluster, lan, run, text};
+use crate::harness::node::{DEMO_IMAGES, Node, PATIENCE, Start as _, cluster, lan, run};
 use crate::joining::{page, says};
 use crate::servers::refused;
 use crate::traffic::{Traffic, in_vain, pages};
@@ -50,6 +51,7 @@ struct Workloads {
     agent: Node,
     server: Node,
     lan: Lan,
+    release: Release,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd)]
@@ -74,6 +76,11 @@ impl Release {
         };
         std::env::var_os(variable).expect(variable).into()
     }
+
+    /// Whether this build refuses a node that has not rebooted since it ran the release.
+    pub(crate) fn needs_reboot(self) -> bool {
+        self <= Self::Fourth
+    }
 }
 
 impl Workloads {
@@ -90,7 +97,12 @@ impl Workloads {
         let nodes = nodes.import(&DEMO_IMAGES);
         let [server, agent] = nodes.installed(&release.binary()).up();
         fs::copy(server.path("kubeconfig"), server.path(OLD_KUBECONFIG)).unwrap();
-        let cluster = Self { agent, server, lan };
+        let cluster = Self {
+            agent,
+            server,
+            lan,
+            release,
+        };
         cluster.wait_for_upgraded([false, false]);
         cluster.apply_manifests();
         if release != Release::First {
@@ -135,7 +147,36 @@ impl Workloads {
 
     fn upgrade_agent(&mut self) {
         self.agent.install();
-        self.agent.restart(Signal::SIGTERM);
+        self.agent.signal(Signal::SIGTERM);
+        if self.release.needs_reboot() {
+            says(&refused(self.agent.agent_command(&[])), reboot::REFUSAL);
+            self.agent.reboot();
+            self.server.enter();
+        }
+        self.agent.start_again();
+    }
+
+    /// Waits until the pods run again after both nodes have rebooted. Until they do, their status is stale.
+    fn wait_for_restarted_pods(&self) {
+        let server = &self.server;
+        server.wait_up_to(3 * PATIENCE, "every container has restarted", |server| {
+            let counts = server.fields(
+                "pods",
+                "{.items[*].status.containerStatuses[*].restartCount}",
+            );
+            !counts.is_empty() && counts.iter().all(|count| count != "0")
+        });
+        self.wait_for_workloads();
+        for node in NODES {
+            let request =
+                format!("exec volumes-{node} -c main -- wget -qO /dev/null http://web-api");
+            server.wait("the pod reaches the Service", |server| {
+                server.try_kubectl(&request).status.success()
+            });
+            // The emptyDir has kept its line, and the init container has added another. Later checks expect one.
+            let lines = self.exec(node, "cat /disk/value; echo on-disk >/disk/value");
+            assert_eq!(lines, "on-disk\non-disk\n");
+        }
     }
 
     fn wait_for_workloads(&self) {
@@ -161,9 +202,13 @@ impl Workloads {
         }
     }
 
-    /// Starts the server. kubectl keeps the credentials that the release issued.
+    /// Starts this build on the server. kubectl keeps the credentials that the release issued.
     fn start_server(&mut self) {
         let server = &mut self.server;
+        if self.release.needs_reboot() {
+            says(&refused(server.up_command()), reboot::REFUSAL);
+            server.reboot();
+        }
         server.up();
         fs::copy(server.path(OLD_KUBECONFIG), server.path("kubeconfig")).unwrap();
     }
@@ -225,6 +270,15 @@ impl Workloads {
         before.assert_preserved(server, &self.agent);
     }
 
+    /// The same once both nodes run this build, except that their reboots may have restarted the containers.
+    fn assert_upgraded(&self, mut before: Inventory) {
+        if self.release.needs_reboot() {
+            self.wait_for_restarted_pods();
+            before.allow_reboot();
+        }
+        self.assert_undisturbed(&before);
+    }
+
     /// The release's pods can be updated, restarted, joined by new ones and deleted.
     fn assert_manageable(mut self) {
         let server = &self.server;
@@ -240,11 +294,12 @@ impl Workloads {
             server.wait("the volume is updated", |_| {
                 self.exec(node.name(), "cat /config/value") == "updated"
             });
-            // The old shim has to create a container. The exec may be killed with the old one.
+            // The old shim, unless the node has rebooted, has to create a container. The exec may be killed with the old one.
             server.try_kubectl(&format!("exec {pod} -c main -- kill 1"));
+            let restarts = 1 + u8::from(self.release.needs_reboot());
             server.wait("the container restarts", |server| {
                 let path = "{.status.containerStatuses[0]['restartCount','ready']}";
-                server.field(&pod, path) == "1 true"
+                server.field(&pod, path) == format!("{restarts} true")
             });
             assert_eq!(self.exec(node.name(), "cat /disk/value"), "on-disk\n");
 
@@ -317,7 +372,7 @@ fn data_directories_of_the_third_release_open_and_its_agent_is_refused() {
     skip_releases(Release::Third);
 }
 
-/// The server and then the agent go straight from `release` to this build, while their pods run.
+/// The server and then the agent go straight from `release` to this build.
 fn skip_releases(release: Release) {
     let Some(mut cluster) = Workloads::released(release) else {
         return;
@@ -329,7 +384,7 @@ fn skip_releases(release: Release) {
     });
     cluster.upgrade_agent();
     cluster.wait_for_upgraded([true, true]);
-    cluster.assert_undisturbed(&before);
+    cluster.assert_upgraded(before);
     cluster.assert_manageable();
 }
 
@@ -343,26 +398,11 @@ fn data_directories_of_the_second_release_open() {
     cluster.upgrade_server();
     cluster.upgrade_agent();
     cluster.wait_for_upgraded([true, true]);
-    cluster.assert_undisturbed(&before);
+    cluster.assert_upgraded(before);
 
-    // An older shim still restarts a container with runAsNonRoot, and is listed until its pod is recreated.
-    let server = &cluster.server;
-    let is_listed = || run(&mut cluster.agent.pintle(&["status"])).contains("default/database-0");
-    let wait_for_starts = |count| {
-        server.wait("the database starts", |server| {
-            text(
-                &server
-                    .try_kubectl("exec database-0 -- cat /data/log")
-                    .stdout,
-            ) == "started\n".repeat(count)
-        });
-    };
-    server.try_kubectl("exec database-0 -- kill 1");
-    wait_for_starts(2);
-    assert!(is_listed());
-    server.kubectl("delete pod database-0");
-    wait_for_starts(3);
-    assert!(!is_listed());
+    // The claim has the lines of both starts.
+    let log = cluster.server.kubectl("exec database-0 -- cat /data/log");
+    assert_eq!(log, "started\nstarted\n");
     cluster.assert_manageable();
 }
 
@@ -394,6 +434,7 @@ fn a_cluster_whose_api_address_was_captured_recovers() {
             .field(events, "{.items[*].reason}")
             .contains("AddressReserved")
     });
+    cluster.wait_for_restarted_pods();
     cluster.assert_pods_work();
     cluster.server.kubectl("delete service captor -n stored");
 }
@@ -408,11 +449,7 @@ fn data_directories_of_the_first_release_open() {
     cluster.upgrade_server();
     cluster.upgrade_agent();
     cluster.wait_for_upgraded([true, true]);
-    cluster.assert_undisturbed(&before);
-    says(
-        &run(&mut cluster.agent.pintle(&["status"])),
-        "default/volumes-node2",
-    );
+    cluster.assert_upgraded(before);
 
     let secrets = |verb| run(&mut cluster.server.pintle(&["secrets", verb]));
     says(&secrets("status"), "encryption off");
@@ -508,7 +545,7 @@ fn restore(release: Release, command: &str) {
         &cluster.server.kubectl_fails("get configmap too-late"),
         "NotFound",
     );
-    cluster.assert_undisturbed(&before);
+    cluster.assert_upgraded(before);
     cluster.assert_manageable();
 }
 

@@ -66,7 +66,11 @@ pub(crate) fn portable(
 impl Settings {
     /// Refuses a kernel that cannot run a node with these settings.
     pub(crate) fn check_host(&self) -> Result<Host, PreflightError> {
-        preflight::check(self.cgroup_parent.as_deref(), self.node.has_own_network())
+        preflight::check(
+            self.cgroup_parent.as_deref(),
+            &self.instance_id(),
+            self.node.has_own_network(),
+        )
     }
 }
 

@@ -43,7 +43,8 @@ impl Slot {
         }
     }
 
-    pub(crate) fn binary(&self) -> PathBuf {
+    /// The path of the staged binary.
+    pub fn binary(&self) -> PathBuf {
         self.dir.join("pintle")
     }
 

@@ -139,13 +139,13 @@ fn a_sparse_file_comes_back_onto_a_disk_that_is_smaller_than_its_size() {
 }
 
 /// `released` takes the backup, and this build restores it.
-fn postgresql_comes_back(released: Option<&Path>) {
+fn postgresql_comes_back(released: Option<Release>) {
     let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
     let settings = offsite.settings("destination: DIR/backups, volumes: {}");
     let mut server = Node::prepare_server(&lan, 1, &settings);
-    if let Some(binary) = released {
-        server.install_from(binary);
+    if let Some(release) = released {
+        server.install_from(&release.binary());
     }
     server.up();
     server.import(&["busybox-1.36", "nginx-1.27", "postgres-15"]);
@@ -171,9 +171,17 @@ fn postgresql_comes_back(released: Option<&Path>) {
     };
     let expected = commit_more(&server);
     let backup = back_up(&server);
-    if released.is_some() {
+    if let Some(release) = released {
         server.install();
-        server.restart(Signal::SIGTERM);
+        if release.needs_reboot() {
+            server.reboot();
+            server.start_again();
+            server.wait_up_to(TIMEOUT, "the web server has restarted", |server| {
+                server.field("pod/web", "{.status.containerStatuses[0].restartCount}") == "1"
+            });
+        } else {
+            server.restart(Signal::SIGTERM);
+        }
     }
 
     wait_running(&server, "pod/web");
@@ -237,24 +245,24 @@ fn a_deleted_namespace_comes_back_with_postgresqls_rows_while_another_serves() {
 #[test]
 #[ignore = "full: needs the PostgreSQL image and the last release"]
 fn a_deleted_namespace_comes_back_from_a_backup_of_the_last_release() {
-    postgresql_comes_back(Some(&Release::Last.binary()));
+    postgresql_comes_back(Some(Release::Last));
 }
 
 #[test]
 #[ignore = "full: needs restic, the PostgreSQL image and the fifth release"]
 fn a_deleted_namespace_comes_back_from_a_backup_of_the_fifth_release() {
-    postgresql_comes_back(Some(&Release::Fifth.binary()));
+    postgresql_comes_back(Some(Release::Fifth));
 }
 
 #[test]
 #[ignore = "full: needs restic, the PostgreSQL image and the fourth release"]
 fn a_deleted_namespace_comes_back_from_a_backup_of_the_fourth_release() {
-    postgresql_comes_back(Some(&Release::Fourth.binary()));
+    postgresql_comes_back(Some(Release::Fourth));
 }
 
 /// Its backups have no ledger.
 #[test]
 #[ignore = "full: needs restic, the PostgreSQL image and the third release"]
 fn a_deleted_namespace_comes_back_from_a_backup_of_the_third_release() {
-    postgresql_comes_back(Some(&Release::Third.binary()));
+    postgresql_comes_back(Some(Release::Third));
 }

@@ -67,19 +67,6 @@ fn open_connections_of_the_fifth_release_are_adopted() {
     connections_survive(Release::Fifth, Step::Manual);
 }
 
-#[test]
-#[ignore = "full: needs the released binary"]
-fn open_connections_of_the_fourth_release_are_adopted() {
-    connections_survive(Release::Fourth, Step::Manual);
-}
-
-/// That release tracks them only in the LRU maps.
-#[test]
-#[ignore = "full: needs the released binary"]
-fn open_connections_of_the_third_release_are_adopted() {
-    connections_survive(Release::Third, Step::Manual);
-}
-
 /// How the machines get to this build.
 #[derive(Clone, Copy, PartialEq)]
 enum Step {
@@ -222,6 +209,11 @@ fn connections_survive(release: Release, step: Step) {
     builds.succeeds(server, "new --timeout 3m");
     builds.assert_all(&nodes, "new", "old");
     assert_paths_work(&nodes);
+    for pin in ["lasting/FLOWS-1", "lasting/POD_FLOWS-1"] {
+        agent.wait("a map that only the release has is unpinned", |agent| {
+            !agent.pins().join(pin).exists()
+        });
+    }
     flow.assert_survives_a_host_port(server, agent, external);
     let (later_used, later_quiet) = (open_on_each_path(100), open_on_each_path(100));
     assert_alive(&[&used, &later_used], "after the upgrade");

@@ -16,7 +16,7 @@ const NOT_STORED: [&str; 2] = [".metrics.k8s.io", ".journey.pintle.io"];
 /// Releases before 0.6.0 serve PodGroups and Workloads only in the first version, and this build only in the second.
 const GANG_VERSIONS: [&str; 2] = ["v1alpha2.scheduling.k8s.io", "v1beta1.scheduling.k8s.io"];
 
-/// The PIDs of shims and containers, by the pod's UID: an upgrade may move a shim to another cgroup.
+/// The PIDs of shims and containers, by the pod's UID.
 pub(super) type Processes = BTreeMap<String, BTreeSet<String>>;
 
 /// The state of a cluster at one moment.
@@ -25,7 +25,8 @@ pub(super) struct Inventory {
     resources: Vec<String>,
     /// By `resource/namespace/name`.
     objects: BTreeMap<String, Value>,
-    processes: Processes,
+    /// `None` if they need not survive.
+    processes: Option<Processes>,
 }
 
 impl Inventory {
@@ -39,8 +40,22 @@ impl Inventory {
             .collect();
         Self {
             objects: objects(server, &resources),
-            processes: processes(&[server, agent]),
+            processes: Some(processes(&[server, agent])),
             resources: resources.iter().map(|name| served_name(name)).collect(),
+        }
+    }
+
+    /// Drops what a reboot changes: the processes, the status of pods, and the endpoints that follow it.
+    pub(super) fn allow_reboot(&mut self) {
+        self.processes = None;
+        for object in self.objects.values_mut() {
+            let is_endpoints = object["kind"] == "Endpoints" || object["kind"] == "EndpointSlice";
+            if object["kind"] == "Pod" {
+                object.as_object_mut().unwrap().remove("status");
+            } else if is_endpoints && object["metadata"]["namespace"] == "default" {
+                // Only that namespace has running pods.
+                *object = json!({"metadata": {"uid": object["metadata"]["uid"]}});
+            }
         }
     }
 
@@ -83,7 +98,9 @@ impl Inventory {
                 assert!(self.objects.contains_key(key), "{key} is new");
             }
         }
-        assert_eq!(processes(&[server, agent]), self.processes);
+        if let Some(before) = &self.processes {
+            assert_eq!(&processes(&[server, agent]), before);
+        }
     }
 }
 

@@ -24,7 +24,7 @@ use crate::survival::start_pod;
 pub(super) struct Builds(TempDir);
 
 impl Builds {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self::after(&pintle_binary())
     }
 
@@ -88,7 +88,7 @@ impl Builds {
         output
     }
 
-    fn fails(&self, server: &Node, args: &str, message: &str) {
+    pub(super) fn fails(&self, server: &Node, args: &str, message: &str) {
         let error = refused(self.upgrade(server, args));
         println!("$ pintle upgrade {args}\n{error}");
         assert!(error.contains(message), "expected {message:?}");
