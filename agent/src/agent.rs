@@ -14,7 +14,6 @@ mod memory;
 mod network;
 mod removal;
 mod resources;
-mod shims;
 mod static_pods;
 mod teardown;
 mod volumes;
@@ -766,12 +765,10 @@ impl Agent {
     }
 }
 
-/// Node agents recognise a pod's process by `kubepods` in its cgroup. Releases before 0.5.0 know only the name without
-/// that, which therefore stays while it may have pods.
+/// The parent of the pods' cgroups.
 fn cgroup_root(config: &AgentConfig) -> PathBuf {
-    let name = |suffix| format!("pintle-{}{suffix}", config.instance_id);
-    let [earlier, current] = ["", PODS_SUFFIX].map(|it| config.cgroup_root.join(name(it)));
-    if earlier.exists() { earlier } else { current }
+    let name = format!("pintle-{}{PODS_SUFFIX}", config.instance_id);
+    config.cgroup_root.join(name)
 }
 
 fn runtime_config(config: &AgentConfig, cgroups: CgroupTree) -> RuntimeConfig {

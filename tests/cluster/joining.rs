@@ -332,7 +332,7 @@ fn containers(node: &Node, pod: &str) -> Vec<PathBuf> {
     let pod = format!("pod{pod}");
     let is_container = |path: &PathBuf| {
         let parent = path.parent();
-        parent.is_some_and(|parent| parent.ends_with(&pod)) && !path.ends_with("shim")
+        parent.is_some_and(|parent| parent.ends_with(&pod))
     };
     let cgroups = cgroup::walk(node.cgroup()).into_iter();
     cgroups.filter(is_container).collect()

@@ -79,7 +79,7 @@ reclaim() { echo 24M 2>/dev/null >"$swapper/memory.reclaim"; }
 reclaim
 check no-swap-without-a-limit holds '0 0' "$swapper/memory.swap.max" "$swapper/memory.swap.current"
 
-# A restart corrects running pods. This one is pinned, and lacks cpuset as under 0.2.0.
+# A restart corrects running pods. This one is pinned, and lacks cpuset as if that had been delegated since.
 pinned=$(head -n 1 "$swapper/cgroup.procs")
 echo -cpuset >"$(cgroup_of swapper)/cgroup.subtree_control" && taskset -p 2 "$pinned" >/dev/null
 up 'memorySwap: {swapBehavior: LimitedSwap}'

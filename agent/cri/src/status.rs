@@ -75,14 +75,6 @@ pub(crate) fn selects(
             ))
 }
 
-/// Clients reject a container without a creation time, which older shims do not report.
-fn created_at(container: &ContainerState) -> i64 {
-    match container.created_at {
-        0 => container.started_at,
-        time => time,
-    }
-}
-
 fn namespace_options(spec: &SandboxSpec) -> v1::NamespaceOption {
     let mode = |is_node: bool, other: v1::NamespaceMode| -> i32 {
         let node = v1::NamespaceMode::Node;
@@ -247,7 +239,7 @@ impl Core {
             id: container.id.clone(),
             metadata: Some(container_metadata(container)),
             state: container_state(container).into(),
-            created_at: created_at(container),
+            created_at: container.created_at,
             started_at: container.started_at,
             finished_at,
             exit_code,
@@ -290,7 +282,7 @@ impl Core {
                     image: record.image,
                     image_ref: record.image_ref,
                     state: container_state(container).into(),
-                    created_at: created_at(container),
+                    created_at: container.created_at,
                     labels: container_labels(&spec, container),
                     annotations: container.annotations.clone(),
                     image_id: record.image_id,

@@ -62,11 +62,8 @@ pub enum CgroupError {
 /// Controllers that limits need, in the order they are named to people.
 pub const WANTED_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
-/// Ends the name of the pods' root, except on a node that has not rebooted since it ran 0.4.0.
+/// Ends the name of the pods' root. Node agents recognise a pod's process by `kubepods` in its cgroup.
 pub const PODS_SUFFIX: &str = "-kubepods";
-
-/// The leaf of a pod's cgroup in which releases before 0.3.0 start its shim.
-pub(crate) const SHIM: &str = "shim";
 
 /// One instance's cgroups; cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,7 +124,7 @@ impl CgroupTree {
         Ok(tree)
     }
 
-    /// Enables the controllers that an earlier release left out, below which processes may run.
+    /// Enables the controllers that a cgroup lacks, such as those delegated since the last start. Processes may run below it.
     fn enable_missing(&self, path: &Path) -> Result<(), CgroupError> {
         let enabled = files::read(path, "cgroup.subtree_control")?.unwrap_or_default();
         if enabled.split_whitespace().count() < self.available.len() {
@@ -298,7 +295,7 @@ impl CgroupTree {
     pub fn populated_containers(&self, pod: &Path) -> Vec<String> {
         let cgroups = files::populated_children(pod).into_iter();
         let names = cgroups.filter_map(|path| path.file_name()?.to_str().map(str::to_owned));
-        names.filter(|name| name != SHIM).collect()
+        names.collect()
     }
 
     /// Kills everything in a cgroup and below.

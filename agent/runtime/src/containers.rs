@@ -312,17 +312,6 @@ impl Runtime {
         handle.call(Call::ReopenLog { container }).await.map(drop)
     }
 
-    /// Lowers the `oom_score_adj` of a running container's processes, except for those that have set their own.
-    pub fn lower_oom_score(&self, pod_uid: &str, id: &str, score: i32) {
-        let Ok(handle) = self.handle(pod_uid) else {
-            return;
-        };
-        let container = handle.state.lock().container(id);
-        if let Some(container) = container.filter(|it| it.state == ContainerStatus::Running) {
-            cgroup::processes::lower_oom_score(&handle.cgroup.join(id), container.pid, score);
-        }
-    }
-
     /// Replaces a container's limits in place; a created container gets them when it starts. CPU
     /// shares, cpusets and `unified` files that `resources` omits keep their values.
     pub async fn update_container(

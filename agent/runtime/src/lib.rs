@@ -50,7 +50,7 @@ use sandbox::Handle;
 
 pub use cgroup::Limits;
 pub use output::{CommandResult, ExecOutput};
-pub use pintle_shim::protocol::{CallError, Exit, ISOLATING_REVISION, REVISION};
+pub use pintle_shim::protocol::{CallError, Exit, REVISION};
 pub use pintle_shim::spec::{
     CgroupSpec, ContainerSpec, Device, DeviceKind, DeviceNode, ExecSpec, Hook, HookStage, IdRange,
     Mount, NamespaceMode, Owner, Propagation, QosClass, ResolvedUser, Resources, RootfsSpec,
@@ -151,18 +151,11 @@ impl Runtime {
         };
         let error = match taken_up {
             Ok(handle) => {
-                let (cgroups, spec) = (self.cgroups(), &handle.spec);
+                let log_dir = &handle.spec.log_dir;
                 let containers = handle.state.lock().shim.containers.len();
-                let moved = cgroups
-                    .adopt_shim(pod_uid, &handle.cgroup, &spec.cgroup.resources)
-                    .and_then(|()| cgroups.allow_for_logs(pod_uid, &spec.log_dir, containers));
-                if let Err(error) = moved {
+                if let Err(error) = self.cgroups().allow_for_logs(pod_uid, log_dir, containers) {
                     let error = pintle_util::error::chain(&error);
-                    tracing::warn!(
-                        pod_uid,
-                        error,
-                        "failed to move a shim out of its pod's cgroup"
-                    );
+                    tracing::warn!(pod_uid, error, "failed to raise a shim's memory limit");
                 }
                 return Ok(());
             }
@@ -240,11 +233,7 @@ impl Runtime {
         } = &*self.inner;
         spawner.spawn(config, &dir, &pod_uid).await?;
         let link = sandbox::connect(&dir, &pod_uid).await?;
-        let orders = sandbox::Orders {
-            spec,
-            cgroup,
-            has_format: true,
-        };
+        let orders = sandbox::Orders { spec, cgroup };
         let handle = Handle::new(dir, orders, BTreeMap::new(), Some(Arc::clone(&link)));
         self.take_up(handle, link).await
     }

@@ -23,8 +23,6 @@ use super::types::{ContainerState, ContainerStatus, RuntimeError, Sandbox, Sandb
 #[derive(Debug)]
 pub(super) struct Handle {
     pub(super) dir: PathBuf,
-    /// Revision of a shim that reports none.
-    implied_revision: u32,
     pub(super) spec: SandboxSpec,
     pub(super) cgroup: PathBuf,
     pub(super) link: Option<Arc<Link>>,
@@ -43,12 +41,10 @@ pub(super) struct State {
 }
 
 /// The content of a sandbox's file.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, serde::Deserialize)]
 pub(super) struct Orders {
     pub(super) spec: SandboxSpec,
     pub(super) cgroup: PathBuf,
-    /// False when 0.1.0 wrote it.
-    pub(super) has_format: bool,
 }
 
 impl State {
@@ -94,7 +90,6 @@ impl Handle {
     ) -> Self {
         Self {
             dir,
-            implied_revision: if orders.has_format { 2 } else { 1 },
             spec: orders.spec,
             cgroup: orders.cgroup,
             link,
@@ -125,16 +120,11 @@ impl Handle {
     }
 
     pub(super) fn revision(&self) -> u32 {
-        let reported = self.state.lock().shim.revision;
-        reported.unwrap_or(self.implied_revision)
+        self.state.lock().shim.revision.unwrap_or_default()
     }
 
     pub(super) fn container_cgroup(&self, id: &str) -> Result<PathBuf, RuntimeError> {
         check_name("container id", id)?;
-        if id == crate::cgroup::SHIM {
-            let message = format!("invalid container id {id:?}: the name is reserved");
-            return Err(RuntimeError::Invalid { message });
-        }
         Ok(self.cgroup.join(id))
     }
 
@@ -349,20 +339,9 @@ pub(super) async fn connect(dir: &Path, pod_uid: &str) -> Result<Arc<Link>, Runt
 
 /// Reads a sandbox's file.
 pub(super) fn read_orders(dir: &Path) -> Result<Orders, RuntimeError> {
-    #[derive(serde::Deserialize)]
-    struct File {
-        format: Option<u64>,
-        spec: SandboxSpec,
-        cgroup: PathBuf,
-    }
-
-    let mut file: File = read_json(&dir.join(SANDBOX_FILE))?;
-    complete_ids(&mut file.spec);
-    Ok(Orders {
-        spec: file.spec,
-        cgroup: file.cgroup,
-        has_format: file.format.is_some(),
-    })
+    let mut orders: Orders = read_json(&dir.join(SANDBOX_FILE))?;
+    complete_ids(&mut orders.spec);
+    Ok(orders)
 }
 
 /// The state a shim wrote last.

@@ -178,7 +178,7 @@ pub struct ExecSession {
 /// The streams of a running container.
 #[derive(Debug)]
 pub struct AttachSession {
-    /// Whether the container's input ends with its first client's. An older shim does not report it.
+    /// Whether the container's input ends with its first client's.
     pub stdin_once: Option<bool>,
     /// Standard input, when the container keeps one open.
     pub stdin: Option<pipe::Sender>,

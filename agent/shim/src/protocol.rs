@@ -9,22 +9,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::spec::{ContainerSpec, Device, ExecSpec, Mount, ResolvedUser};
+use crate::spec::{ContainerSpec, ExecSpec, ResolvedUser};
 
 /// Format version of a sandbox's files and of its shim's messages. A shim keeps its version for
 /// the life of its pod, across upgrades of the agent.
 pub const FORMAT: u64 = pintle_util::formats::SHIM.version as u64;
 /// What this build's shim can do; see [`unsupported`]. Unlike a new [`FORMAT`], a new revision only
 /// adds fields, so an older agent can still drive the shim.
-///
-/// | revision | recognized by |
-/// |---|---|
-/// | 1 (Pintle 0.1.0) | no `format` in [`SANDBOX_FILE`] |
-/// | 2 | no `revision` in the [`SandboxState`] |
-/// | 3 and later | [`SandboxState::revision`] |
 pub const REVISION: u32 = 5;
-/// The first revision that keeps a hostile image or pod from the host (Pintle 0.3.0).
-pub const ISOLATING_REVISION: u32 = 4;
 /// Longest frame either side accepts (environments can carry whole ConfigMaps).
 pub const MAX_FRAME: usize = 16 * 1024 * 1024;
 /// Socket in the sandbox's directory.
@@ -56,54 +48,9 @@ fn unmarked_format() -> u64 {
 
 /// The first feature of `spec` that a shim of this revision would ignore.
 pub fn unsupported(revision: u32, spec: &ContainerSpec) -> Option<&'static str> {
-    let mounts = |uses: fn(&Mount) -> bool| spec.mounts.iter().any(uses);
-    let devices = |uses: fn(&Device) -> bool| spec.devices.iter().any(uses);
     let features = [
-        (
-            2,
-            "image VOLUME directories",
-            !spec.image_volumes.is_empty(),
-        ),
-        (2, "AppArmor profiles", spec.apparmor_profile.is_some()),
-        (2, "SELinux labels", spec.selinux.is_some()),
-        (2, "read-only devices", devices(|it| it.readonly)),
-        (
-            3,
-            "joining another PID namespace",
-            spec.pid_namespace.is_some(),
-        ),
-        (
-            3,
-            "joining another IPC namespace",
-            spec.ipc_namespace.is_some(),
-        ),
-        (3, "OCI hooks", !spec.hooks.is_empty()),
-        (
-            3,
-            "ambient capabilities",
-            !spec.capabilities_ambient.is_empty(),
-        ),
-        (3, "image mounts", mounts(|it| !it.layers.is_empty())),
-        (
-            3,
-            "mount options",
-            mounts(|it| {
-                it.fs_type.is_some()
-                    || !it.options.is_empty()
-                    || it.writable_submounts
-                    || it.unmapped
-            }),
-        ),
-        (
-            3,
-            "device options",
-            devices(|it| {
-                it.node.is_some()
-                    || it.permissions.is_some()
-                    || it.mode.or(it.uid).or(it.gid).is_some()
-            }),
-        ),
-        (4, "checking the resolved user", spec.user.non_root),
+        // A node with such a shim does not start. Should one be left all the same, it gets no new container.
+        (4, "the isolation of containers", true),
         (
             5,
             "variables that are not UTF-8",
@@ -149,7 +96,7 @@ pub enum Call {
     Attach {
         /// Container to attach to.
         container: String,
-        /// The client sends no input, so it does not use up `stdin_once`. Older shims ignore this.
+        /// The client sends no input, so it does not use up `stdin_once`.
         #[serde(default)]
         output_only: bool,
         /// Asks for [`FdRole::StdoutTail`] and [`FdRole::StderrTail`]. Shims before revision 5 ignore this.
@@ -376,21 +323,12 @@ pub enum CallError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::NamespaceMode;
 
     #[test]
-    fn features_need_the_revision_that_added_them() {
-        let by_revision = |spec: &ContainerSpec| [1, 2, REVISION].map(|it| unsupported(it, spec));
-        let mut spec = ContainerSpec::default();
-        spec.mounts.push(Mount::default());
-        spec.devices.push(Device::default());
-        assert_eq!(by_revision(&spec), [None; 3]);
-        spec.apparmor_profile = Some("web".to_owned());
-        assert_eq!(by_revision(&spec), [Some("AppArmor profiles"), None, None]);
-        spec.apparmor_profile = None;
-        spec.pid_namespace = Some(NamespaceMode::Target("web".to_owned()));
-        let joining = Some("joining another PID namespace");
-        assert_eq!(by_revision(&spec), [joining, joining, None]);
+    fn a_shim_without_isolation_gets_no_container() {
+        let spec = ContainerSpec::default();
+        assert_eq!(unsupported(3, &spec), Some("the isolation of containers"));
+        assert_eq!(unsupported(4, &spec), None);
     }
 
     #[test]

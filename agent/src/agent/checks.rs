@@ -4,7 +4,7 @@ use pintle_proto::admin::{Check, Health};
 use pintle_util::text::count;
 use pintle_view::health::{Pressure, State, Subsystem, check};
 
-use super::{Agent, certificate, memory, shims, volume_config};
+use super::{Agent, certificate, memory, volume_config};
 use crate::pod::confinement::apparmor;
 
 impl Agent {
@@ -50,7 +50,6 @@ impl Agent {
         let memory_dir = volume_config(&inner.config).memory_dir;
         checks.extend(memory::swap_check(&memory_dir, &inner.runtime));
         checks.extend(inner.reconcilers.checks());
-        checks.extend(shims::check(&inner.runtime.list_all()));
         checks.extend(apparmor::check(&inner.view.state, &inner.runtime));
         checks.extend(inner.storage.orphan_checks());
         checks.extend(inner.storage.hidden_checks());

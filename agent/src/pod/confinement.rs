@@ -112,11 +112,6 @@ impl Confinement {
         Ok(())
     }
 
-    /// Whether the pod itself asks for the container's AppArmor profile.
-    pub fn names_apparmor_profile(pod: &Pod, container: &Container) -> bool {
-        !matches!(apparmor::requested(pod, container), Ok(None))
-    }
-
     fn seccomp(&self, pod: &Pod, container: &Container) -> Seccomp {
         let security = container.security_context.as_ref();
         if security.and_then(|security| security.privileged) == Some(true) {

@@ -61,8 +61,6 @@ pub trait Sandboxes: Send + Sync + 'static {
     fn sandbox(&self, pod_uid: &str) -> Option<SandboxState>;
     /// Reads the cgroup of a container, or of the pod.
     fn cgroup(&self, pod_uid: &str, id: Option<&str>) -> Result<Cgroup, RuntimeError>;
-    /// Lowers the `oom_score_adj` of a running container.
-    fn lower_oom_score(&self, pod_uid: &str, id: &str, score: i32);
     /// Replaces the limits of a container, or of the pod.
     async fn update(
         &self,
@@ -119,10 +117,6 @@ impl Sandboxes for Runtime {
 
     fn sandbox(&self, pod_uid: &str) -> Option<SandboxState> {
         Runtime::sandbox(self, pod_uid)
-    }
-
-    fn lower_oom_score(&self, pod_uid: &str, id: &str, score: i32) {
-        Runtime::lower_oom_score(self, pod_uid, id, score);
     }
 
     fn cgroup(&self, pod_uid: &str, id: Option<&str>) -> Result<Cgroup, RuntimeError> {

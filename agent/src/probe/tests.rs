@@ -55,7 +55,6 @@ impl Sandboxes for Commands {
     fn sandbox(&self, _: &str) -> Option<SandboxState> {
         None
     }
-    fn lower_oom_score(&self, _: &str, _: &str, _: i32) {}
 
     fn cgroup(&self, _: &str, _: Option<&str>) -> Result<Cgroup, RuntimeError> {
         unreachable!()

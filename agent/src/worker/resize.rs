@@ -8,7 +8,7 @@ use pintle_view::resources;
 use super::Worker;
 use crate::pod::machine::Event;
 use crate::pod::seams::{Cgroup, Sandboxes};
-use crate::runtime::{ContainerStatus, ISOLATING_REVISION, Resources, RuntimeError};
+use crate::runtime::{ContainerStatus, Resources, RuntimeError};
 
 /// Why the cgroups are not up to date.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,6 @@ struct Target {
     /// The id of the container's run.
     run: Option<String>,
     resources: Resources,
-    oom_score_adj: Option<i32>,
 }
 
 impl Worker {
@@ -40,7 +39,6 @@ impl Worker {
                 owner: format!("container {:?}", spec.name),
                 run: Some(run),
                 resources: own.cgroup,
-                oom_score_adj: Some(own.oom_score_adj),
             })
         });
         let containers = containers.collect();
@@ -48,7 +46,6 @@ impl Worker {
             owner: "pod".to_owned(),
             run: None,
             resources: plan.cgroup,
-            oom_score_adj: None,
         };
         (pod, containers)
     }
@@ -57,17 +54,12 @@ impl Worker {
     /// writes them itself.
     pub(super) async fn correct_limits(&mut self) {
         let (sandboxes, uid) = (&*self.handles.backends.sandboxes, &self.uid);
-        let shim = sandboxes.sandbox(uid).and_then(|it| it.sandbox);
-        let Some(shim) = shim.filter(|_| !self.machine.is_resizing()) else {
+        let shim = sandboxes.sandbox(uid).and_then(|state| state.sandbox);
+        if shim.is_none() || self.machine.is_resizing() {
             return;
-        };
+        }
         let (pod, containers) = self.targets();
         for target in [pod].into_iter().chain(containers) {
-            if let (Some(id), Some(score)) = (&target.run, target.oom_score_adj)
-                && shim.revision < ISOLATING_REVISION
-            {
-                sandboxes.lower_oom_score(uid, id, score);
-            }
             if let Err(error) = (Cgroups { sandboxes, uid }).correct(target).await {
                 let message = chain(&error);
                 (self.handles.cluster.events).pod_warning(

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret};
 use pintle_shim::protocol::CallError;
-use pintle_shim::spec::{ContainerSpec, NamespaceMode};
+use pintle_shim::spec::NamespaceMode;
 use pintle_util::error::chain;
 use pintle_view::{ClusterState, EventSink, Rollback, Unreadable};
 use pintle_volumes::downward::Downward;
@@ -19,11 +19,10 @@ use super::exits::at;
 use super::{Backends, Handles, listen};
 use crate::node::last_ip;
 use crate::pod::build::{self, BuildError, Run};
-use crate::pod::confinement::Confinement;
 use crate::pod::env_file;
 use crate::pod::environment::{self, CommandError, EnvironmentError, Sources};
 use crate::pod::machine::{Event, StartFailure, full_name};
-use crate::runtime::{ContainerStatus, ISOLATING_REVISION, RuntimeError};
+use crate::runtime::{ContainerStatus, RuntimeError};
 
 /// What is to be started.
 pub(super) struct Start {
@@ -192,20 +191,6 @@ async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, Stri
         .sandboxes
         .sandbox(&uid)
         .and_then(|state| state.sandbox);
-    if shim.as_ref().is_some_and(|shim| shim.revision == 1) {
-        omit_newer_defaults(&handles.cluster.events, pod, &start.container, &mut spec);
-    }
-    if shim.as_ref().is_some_and(|shim| shim.revision < 3) {
-        // Such a shim knows no mount options, and the pod has run without `exec` so far.
-        spec.mounts.iter_mut().for_each(|it| it.options.clear());
-    }
-    if shim
-        .as_ref()
-        .is_some_and(|shim| shim.revision < ISOLATING_REVISION)
-    {
-        // The container restarts with only the check of the image's `USER`. `pintle status` lists the pod.
-        spec.user.non_root = false;
-    }
     let complete = super::devices::complete(handles, pod, &start.container, &mut spec);
     Box::pin(complete).await.map_err(config_error)?;
     let by_handler = super::handler::complete(handles, &uid, &mut spec);
@@ -249,7 +234,7 @@ async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, Stri
 /// A failure that runc would meet ends the run as a `StartError`. The kubelet retries those of containerd's
 /// `CreateContainer`, which resolves the user, the profiles and the target, without counting a run.
 fn classify(error: &RuntimeError) -> StartFailure {
-    // Running shims of earlier releases identify a step only by these names.
+    // A shim identifies a step only by its name, and those of earlier releases use these too.
     const CREATE_STEPS: [&str; 6] = [
         "set user",
         "read /etc/passwd",
@@ -296,27 +281,6 @@ fn spec_failure(error: &BuildError, pod: &Pod, container: &str) -> (StartFailure
         }
     };
     (kind, error.to_string())
-}
-
-/// Lets a container restart as it ran under 0.1.0, whose shim the pod still has. The runtime refuses
-/// whatever else that shim lacks.
-fn omit_newer_defaults(
-    events: &EventSink,
-    pod: &Pod,
-    container: &Container,
-    spec: &mut ContainerSpec,
-) {
-    let has_volumes = !std::mem::take(&mut spec.image_volumes).is_empty();
-    let has_profile = !Confinement::names_apparmor_profile(pod, container)
-        && spec.apparmor_profile.take().is_some();
-    if has_volumes || has_profile {
-        let message = format!(
-            "container {} runs without image VOLUME directories and the default AppArmor profile \
-             because Pintle 0.1.0 started its pod; recreate the pod to apply them",
-            container.name
-        );
-        events.pod_warning(pod, "OutdatedShim", message);
-    }
 }
 
 fn started_already(

@@ -211,8 +211,6 @@ impl Sandboxes for Fake {
             .unwrap_or_default())
     }
 
-    fn lower_oom_score(&self, _: &str, _: &str, _: i32) {}
-
     async fn update(
         &self,
         pod_uid: &str,

@@ -123,8 +123,6 @@ impl Sandboxes for HollowSandboxes {
         Ok(Cgroup::default())
     }
 
-    fn lower_oom_score(&self, _: &str, _: &str, _: i32) {}
-
     async fn update(&self, _: &str, _: Option<&str>, _: &Resources) -> Result<(), RuntimeError> {
         Ok(())
     }

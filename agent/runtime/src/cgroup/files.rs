@@ -147,7 +147,7 @@ pub(super) async fn remove_tree(path: &Path, patience: Duration) -> Result<(), C
 }
 
 /// Removes leaves first. Directories are few and the calls do not block.
-pub(super) fn remove_dirs(path: &Path) -> Result<(), CgroupError> {
+fn remove_dirs(path: &Path) -> Result<(), CgroupError> {
     for child in children(path) {
         remove_dirs(&child)?;
     }

@@ -60,12 +60,7 @@ impl CgroupTree {
             let limit = limits.get(&size).copied().unwrap_or(0).to_string();
             // With the limit on reservations, mmap fails instead of a later access with SIGBUS.
             for file in ["max", "rsvd.max"] {
-                match files::write(path, &format!("hugetlb.{name}.{file}"), &limit) {
-                    // Pods that 0.1.0 started do not delegate the controller.
-                    Err(CgroupError::Io { source, .. })
-                        if source.kind() == io::ErrorKind::NotFound => {}
-                    other => other?,
-                }
+                files::write(path, &format!("hugetlb.{name}.{file}"), &limit)?;
             }
         }
         Ok(())

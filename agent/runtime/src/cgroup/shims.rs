@@ -3,13 +3,12 @@
 //! No limit of a pod applies there, so the kernel never picks a shim when a pod runs out of memory. Each shim has
 //! limits of its own, because its pod decides how much work it has.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use pintle_shim::spec::{Resources, limits};
 
 use super::limits::DEFAULT_PERIOD;
-use super::{CgroupError, CgroupTree, Level, PODS_SUFFIX, SHIM, WANTED_CONTROLLERS, files};
+use super::{CgroupError, CgroupTree, Level, PODS_SUFFIX, WANTED_CONTROLLERS, files};
 
 /// For the shim, the OCI hooks that it runs and the page cache of its logs.
 const MEMORY: u64 = 256 << 20;
@@ -79,32 +78,6 @@ impl CgroupTree {
     pub(crate) fn kill_sandbox(&self, id: &str, pod: &Path) -> Result<(), CgroupError> {
         self.kill(&self.shim_path(id)).and(self.kill(pod))
     }
-
-    /// Moves the shim of a release before 0.3.0 out of its pod's cgroup. The pages that it already has stay charged to
-    /// the pod.
-    pub(crate) fn adopt_shim(
-        &self,
-        id: &str,
-        pod: &Path,
-        limits: &Resources,
-    ) -> Result<(), CgroupError> {
-        let old = pod.join(SHIM);
-        if !old.exists() {
-            return Ok(());
-        }
-        self.create_shim(id, limits)?;
-        for pid in files::members(&old, "cgroup.procs") {
-            match files::write(&self.shim_path(id), "cgroup.procs", &pid.to_string()) {
-                Err(CgroupError::Io { source, .. }) if has_exited(&source) => {}
-                other => other?,
-            }
-        }
-        files::remove_dirs(&old)
-    }
-}
-
-fn has_exited(error: &io::Error) -> bool {
-    error.raw_os_error() == Some(libc::ESRCH)
 }
 
 fn bounds(pod: &Resources, memory: u64) -> Resources {

@@ -25,17 +25,13 @@ pub(crate) async fn shims_run_outside_their_pods_cgroup() {
     })
     .await;
 
-    // The layout of 0.2.0, and the remains of an interrupted removal.
-    let (old, orphan) = (sandbox.cgroup.join("shim"), own.with_file_name("b"));
-    fs::create_dir(&old).unwrap();
-    for pid in processes(&own) {
-        fs::write(old.join("cgroup.procs"), pid.to_string()).unwrap();
-    }
+    // The remains of an interrupted removal.
+    let orphan = own.with_file_name("b");
     fs::create_dir(&orphan).unwrap();
     f.restart_agent();
     f.runtime.adopt().await.unwrap();
     assert!(processes(&own).contains(&sandbox.shim_pid));
-    assert!(!old.exists() && !orphan.exists());
+    assert!(!orphan.exists());
     assert_eq!(f.ask("a", "main", "echo alive").await.trim(), "alive");
 
     kill(sandbox.shim_pid);
@@ -88,21 +84,6 @@ pub(crate) async fn containers_have_the_hosts_transparent_huge_pages() {
         )
         .await;
     assert_eq!(seen.trim(), format!("{host}\n{host}"));
-    f.finish().await;
-}
-
-pub(crate) async fn lowers_the_oom_score_of_a_running_container() {
-    let f = Fixture::new();
-    f.sandbox("a").await;
-    f.sleeper("a", "main", |spec| spec.oom_score_adj = Some(999))
-        .await;
-    for score in [900, 950] {
-        f.runtime.lower_oom_score("a", "a-main", score);
-        assert_eq!(
-            f.ask("a", "main", "cat /proc/1/oom_score_adj").await.trim(),
-            "900"
-        );
-    }
     f.finish().await;
 }
 

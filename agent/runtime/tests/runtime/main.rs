@@ -23,7 +23,6 @@ use std::time::{Duration, Instant};
 
 use cgroups::{
     containers_have_the_hosts_transparent_huge_pages, exec_joins_the_cgroup_of_the_first_process,
-    lowers_the_oom_score_of_a_running_container,
     only_privileged_containers_have_the_hosts_cgroup_namespace,
     shims_run_outside_their_pods_cgroup,
 };
@@ -121,7 +120,6 @@ const CASES: &[Case] = cases![
     honours_a_cgroup_parent
     containers_have_the_hosts_transparent_huge_pages
     exec_joins_the_cgroup_of_the_first_process
-    lowers_the_oom_score_of_a_running_container
     only_privileged_containers_have_the_hosts_cgroup_namespace
     shims_run_outside_their_pods_cgroup
     runs_hooks_at_every_stage

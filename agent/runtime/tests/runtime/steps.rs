@@ -1,11 +1,12 @@
 //! What CRI needs of the life cycle: separate steps, owners, and state that survives the agent.
 
+use std::ffi::OsString;
 use std::fs;
+use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
 use pintle_runtime::{
-    CallError, ContainerStatus, NamespaceMode, Owner, ResolvedUser, Resources, RuntimeError,
-    RuntimeEvent,
+    CallError, ContainerStatus, Owner, ResolvedUser, Resources, RuntimeError, RuntimeEvent,
 };
 
 use crate::support::{Fixture, eventually, kill, words};
@@ -164,7 +165,7 @@ pub(crate) async fn a_stopped_sandbox_stays_until_removed() {
     f.finish().await;
 }
 
-/// The upgrade test drives a real shim of 0.1.0. Here the files of older ones stand in for them.
+/// A state file with the revision of 0.6.0 stands in for a shim of that release.
 pub(crate) async fn refuses_what_an_older_shim_would_ignore() {
     let mut f = Fixture::new();
     f.sandbox("a").await;
@@ -176,25 +177,16 @@ pub(crate) async fn refuses_what_an_older_shim_would_ignore() {
     })
     .await;
     let mut spec = f.container("a", &["true"]);
-    spec.image_volumes.push("/data".into());
-    spec.pid_namespace = Some(NamespaceMode::Node);
-    for (file, key, feature) in [
-        ("state.json", "revision", "joining another PID namespace"),
-        ("sandbox.json", "format", "image VOLUME directories"),
-    ] {
-        let path = f.runtime.sandbox_dir("a").join(file);
-        let text = fs::read_to_string(&path).unwrap();
-        fs::write(&path, text.replace(key, "unknown")).unwrap();
-        f.restart_agent();
-        f.runtime.adopt().await.unwrap();
-        let error = f
-            .runtime
-            .run_container("a", spec.clone())
-            .await
-            .unwrap_err();
-        let ending = format!("does not support {feature}; hint: recreate the pod");
-        assert!(error.to_string().ends_with(&ending), "{error}");
-    }
+    spec.env.push(OsString::from_vec(b"NAME=\xe4".to_vec()));
+    let path = f.runtime.sandbox_dir("a").join("state.json");
+    let mut state: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    state["revision"] = 4.into();
+    fs::write(&path, state.to_string()).unwrap();
+    f.restart_agent();
+    f.runtime.adopt().await.unwrap();
+    let error = f.runtime.run_container("a", spec).await.unwrap_err();
+    let ending = "does not support variables that are not UTF-8; hint: recreate the pod";
+    assert!(error.to_string().ends_with(ending), "{error}");
     f.finish().await;
 }
 

@@ -52,9 +52,8 @@ impl Volumes {
     ) -> Result<Vec<Mount>, VolumeError> {
         let [hosts, conf, hostname] =
             ["etc-hosts", "resolv.conf", "hostname"].map(|name| self.pod_dir(uid).join(name));
-        // A sandbox of 0.2.0 lacks them while its volumes are pending, and resolv.conf can be
-        // empty because the host had none yet.
-        if !conf.metadata().is_ok_and(|meta| meta.len() > 0) || !hostname.exists() {
+        // resolv.conf can be empty because the host had none yet.
+        if !conf.metadata().is_ok_and(|meta| meta.len() > 0) {
             self.write_sandbox_files(pod)?;
         }
         let content = hosts::hosts(pod, pod_ips, &self.config.cluster_domain, || {
