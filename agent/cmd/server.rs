@@ -129,13 +129,9 @@ fn with_own_addresses(
     if !settings.bind.is_unspecified() {
         return config;
     }
-    // The ClusterConfig is not readable yet, so the addresses of load balancers are recognised on the host.
     let gateway = pintle_datapath::network::gateway_name(&settings.instance_id());
-    let balanced = pintle_datapath::netlink::balanced_addresses();
     let is_of_cluster = |address: IpAddr| {
-        config.pod_cidr.contains(address)
-            || config.service_cidr.contains(address)
-            || matches!(address, IpAddr::V6(address) if balanced.contains(&address))
+        config.pod_cidr.contains(address) || config.service_cidr.contains(address)
     };
     let own = getifaddrs().into_iter().flatten().filter_map(|interface| {
         let address = interface

@@ -19,7 +19,7 @@ fn claim(server: &Node, number: u8) -> String {
     text(&server.kubectl_stdin("create -f -", &service).stderr)
 }
 
-/// Leaves in the pinned map what 0.2.0 wrote for such Services.
+/// Leaves in the pinned map the frontends of such Services, as an agent does that has not yet learnt of the servers.
 fn capture(server: &Node) {
     let pin = server.pins().join(Pin(map::FRONTENDS).to_string());
     let data = Map::HashMap(MapData::from_pin(pin).unwrap());

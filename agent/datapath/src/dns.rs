@@ -64,8 +64,6 @@ const BATCH: usize = 1_024;
 const TCP_IDLE: Duration = Duration::from_secs(10);
 /// Answers that wait for one slow TCP client.
 const TCP_BACKLOG: usize = 32;
-/// How long sockets at the wrong port, such as those of 0.2.0, are served for their queued queries.
-const RETIRE_AFTER: Duration = Duration::from_secs(5);
 
 /// What the DNS server of one node is built from.
 #[derive(Clone, Debug)]
@@ -114,8 +112,6 @@ pub enum DnsError {
 #[derive(Debug)]
 pub struct Dns {
     sockets: Sockets,
-    /// Those of the previous agent, if they are at the wrong port.
-    retiring: Option<Sockets>,
     address: SocketAddr,
     /// As long as it is open, whoever keeps the sockets knows that there is an agent.
     kept: Option<io::PipeWriter>,
@@ -160,7 +156,7 @@ impl Dns {
             SocketAddr::V6(_) => None,
         };
         let earlier = config.keeper.as_ref().and_then(|it| Keeper::find(&it.file));
-        let ((udp, tcp), retiring) =
+        let (udp, tcp) =
             open(config.listen, steering.is_some(), earlier.as_ref()).map_err(bind_error)?;
         if let Some((data_path, _)) = &steering {
             data_path.steer_dns(udp.as_fd(), tcp.as_fd())?;
@@ -190,7 +186,6 @@ impl Dns {
         let zone = Arc::new(RwLock::new(zone));
         Ok(Self {
             sockets: Sockets { udp, tcp },
-            retiring,
             address,
             kept,
             data_path,
@@ -232,15 +227,6 @@ impl Dns {
             Forwarder::new(self.handle.upstreams.clone()),
             self.data_path.take(),
         );
-        if let Some(sockets) = self.retiring {
-            let stop = shutdown.child_token();
-            let serving = sockets.serve(handler.clone(), stop.clone());
-            let retire = async move {
-                tokio::time::sleep(RETIRE_AFTER).await;
-                stop.cancel();
-            };
-            tokio::spawn(futures_util::future::join(serving, retire));
-        }
         let mut serving = Box::pin(self.sockets.serve(handler, shutdown));
         let mut batch = Vec::new();
         let result = loop {
@@ -306,24 +292,20 @@ impl DnsHandle {
     }
 }
 
-/// The sockets to serve, and those of an `earlier` agent if they are at the wrong port.
+/// The sockets to serve: those of an `earlier` agent if their port suits, or new ones.
 fn open(
     listen: SocketAddr,
     is_steered: bool,
     earlier: Option<&Keeper>,
-) -> io::Result<((UdpSocket, TcpListener), Option<Sockets>)> {
-    let mut retiring = None;
-    if let Some((udp, tcp)) = earlier.and_then(|it| it.sockets(listen.ip())) {
-        let (udp, tcp) = (adopt_udp(udp)?, adopt_tcp(tcp)?);
+) -> io::Result<(UdpSocket, TcpListener)> {
+    if let Some((udp, tcp)) = earlier.and_then(|keeper| keeper.sockets(listen.ip())) {
         let needs_steering = udp.local_addr()? != listen;
         if needs_steering == is_steered {
-            return Ok(((udp, tcp), None));
+            return Ok((adopt_udp(udp)?, adopt_tcp(tcp)?));
         }
-        let udp = Udp::direct(udp);
-        retiring = Some(Sockets { udp, tcp });
     }
     let port = if is_steered { 0 } else { listen.port() };
-    Ok((bind(SocketAddr::new(listen.ip(), port))?, retiring))
+    bind(SocketAddr::new(listen.ip(), port))
 }
 
 fn adopt_udp(socket: net::UdpSocket) -> io::Result<UdpSocket> {

@@ -23,7 +23,7 @@ use netlink_packet_route::link::{
 use pintle_util::sort::CollectTree as _;
 
 use crate::link_names::is_own_link;
-use crate::netlink::{BALANCED_PROTOCOL, Link, Netlink, NetlinkError, local_address};
+use crate::netlink::{Link, Netlink, NetlinkError, local_address};
 
 pub(crate) use foreign::foreign_addresses;
 pub use link_address::LinkAddress;
@@ -110,10 +110,8 @@ impl HostAddress {
         let ip = local_address(message)?;
         let mut prefix = ip;
         for attribute in &message.attributes {
-            match attribute {
-                AddressAttribute::Address(address) => prefix = *address,
-                AddressAttribute::Protocol(it) if *it == BALANCED_PROTOCOL => return None,
-                _ => {}
+            if let AddressAttribute::Address(address) = attribute {
+                prefix = *address;
             }
         }
         let has = |flags| message.header.flags.intersects(flags);

@@ -20,16 +20,13 @@ mod tests;
 mod transport;
 pub(crate) mod wireguard;
 
-use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::RawFd;
 
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use ipnet::IpNet;
-use netlink_packet_route::address::{
-    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressProtocol,
-};
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
     InfoData, InfoKind, InfoNetkit, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
     NetkitMode, NetkitPolicy, State,
@@ -43,7 +40,6 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use pintle_util::sort::CollectTree as _;
 use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage};
 use rtnetlink::{
     Error, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, NeighbourMessageBuilder,
@@ -64,9 +60,6 @@ const TOKEN_BUCKET: &str = "tbf";
 
 /// `rtm_protocol` of every route made here (`p`): shows who made it.
 pub(crate) const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(112);
-
-/// `ifa_proto` of addresses that are not the node's own.
-pub(crate) const BALANCED_PROTOCOL: AddressProtocol = AddressProtocol::Other(112);
 
 /// Hardware address.
 pub(crate) type Mac = [u8; 6];
@@ -162,30 +155,6 @@ pub(crate) enum Via<A = Ipv4Addr> {
     Unreachable { metric: u32 },
     /// Packets are dropped without an ICMP error.
     Blackhole { metric: u32 },
-}
-
-/// An address of a load balancer on a link of the node, which answers there for it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct BalancedAddress {
-    /// The link's index.
-    pub(crate) index: u32,
-    pub(crate) address: Ipv6Addr,
-    /// Tells whose it is.
-    pub(crate) metric: u32,
-}
-
-/// Addresses of load balancers that this network namespace answers for although they are not the node's.
-/// None where the kernel cannot tell.
-pub fn balanced_addresses() -> BTreeSet<Ipv6Addr> {
-    let listed = Netlink::open().and_then(|mut netlink| netlink.balanced_addresses());
-    let listed = listed.unwrap_or_else(|error| {
-        tracing::debug!(%error, "failed to list LoadBalancer addresses");
-        Vec::new()
-    });
-    listed
-        .iter()
-        .map(|balanced| balanced.address)
-        .collect_tree()
 }
 
 /// One socket in one network namespace.
@@ -339,12 +308,6 @@ impl Netlink {
             request.message_mut().header.flags = AddressHeaderFlags::NoDad;
         }
         self.run(format!("add the address {address}"), request.execute())
-    }
-
-    /// The LoadBalancer addresses that earlier releases added, of whichever instance; none without IPv6.
-    pub(crate) fn balanced_addresses(&mut self) -> Result<Vec<BalancedAddress>, NetlinkError> {
-        let messages = self.all_addresses(AddressFamily::Inet6)?;
-        Ok(messages.into_iter().filter_map(balanced).collect())
     }
 
     /// The addresses of all links.
@@ -658,25 +621,6 @@ fn gone_is_fine(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
         Err(error) if error.is_gone() => Ok(()),
         other => other,
     }
-}
-
-fn balanced(message: AddressMessage) -> Option<BalancedAddress> {
-    let (mut address, mut metric, mut is_balanced) = (None, 0, false);
-    for attribute in message.attributes {
-        match attribute {
-            AddressAttribute::Address(IpAddr::V6(own)) => address = Some(own),
-            AddressAttribute::RoutePriority(value) => metric = value,
-            AddressAttribute::Protocol(protocol) => is_balanced = protocol == BALANCED_PROTOCOL,
-            _ => {}
-        }
-    }
-    address
-        .filter(|_| is_balanced)
-        .map(|address| BalancedAddress {
-            index: message.header.index,
-            address,
-            metric,
-        })
 }
 
 impl From<LinkMessage> for Link {

@@ -73,7 +73,7 @@ pub(crate) use way::next_hops;
 pub use way::{Way, way_to};
 
 pub use node::gateway_name;
-pub use node::{PeerUpdate, Release, Repair, forwarding_notice, has_ipv6, upgrade_masquerade};
+pub use node::{PeerUpdate, Release, Repair, forwarding_notice, has_ipv6};
 
 use ipam::Listed;
 use node::Node;

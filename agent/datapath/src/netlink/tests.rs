@@ -1,5 +1,6 @@
 //! The known failure modes of netlink clients, each in a network namespace of its own.
 
+use std::net::Ipv6Addr;
 use std::process::Command;
 use std::time::Duration;
 

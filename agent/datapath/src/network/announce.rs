@@ -198,18 +198,6 @@ impl Speaker {
         Ok(())
     }
 
-    /// Removes the IPv6 addresses that earlier releases added to an interface. Their IPv4 addresses are on the gateway
-    /// bridge, which loses them when the pod network is built.
-    pub fn remove_interface_addresses(&self) -> Result<(), AnnounceError> {
-        let mut netlink = Netlink::open()?;
-        for old in netlink.balanced_addresses()? {
-            if old.metric == self.mark {
-                netlink.delete_address(old.index, old.address)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Whether this node has found or become the holder of each address for which it is a candidate.
     pub fn is_settled(&self) -> bool {
         let mut candidacies = self.plan.candidacies.iter();

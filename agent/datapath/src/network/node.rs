@@ -511,11 +511,6 @@ pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkErr
             netlink.delete_listed_route(route)?;
         }
     }
-    for balanced in netlink.balanced_addresses()? {
-        if balanced.metric == route_metric(instance) {
-            netlink.delete_address(balanced.index, balanced.address)?;
-        }
-    }
     netlink.set_solicited_groups(route_metric(instance), &[])?;
     remove_masquerade(instance);
     if let Err(error) = nft::external::remove(&nft::external::table_name(instance)) {
@@ -524,7 +519,6 @@ pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkErr
     if let Err(error) = nft::host::remove_accept_rules(instance) {
         tracing::warn!(%error, "failed to remove the accept rule from the FORWARD chain");
     }
-    forwarding::remove_records(state_dir)?;
     ReservedPorts::open(state_dir, sysctl_path(IPV4)).release(|_| true)?;
     Ok(())
 }
@@ -627,15 +621,6 @@ fn masquerade(config: &NetworkConfig) -> Option<String> {
     );
     tracing::warn!("{problem}");
     Some(problem)
-}
-
-/// Replaces an outdated masquerade table. Call it before the uplinks get this build's programs: forwarded requests then
-/// bypass conntrack, so the table of 0.2.0 would masquerade their replies and reset the connections.
-pub fn upgrade_masquerade(config: &NetworkConfig) -> std::io::Result<()> {
-    if repair::tables(config, &[]).is_some() {
-        return Ok(());
-    }
-    install_masquerade(config, &[])
 }
 
 fn install_masquerade(config: &NetworkConfig, exempt: &[IpAddr]) -> std::io::Result<()> {

@@ -500,7 +500,7 @@ async fn replace(state_dir: &Path, uid: &str, joined: &Joined) -> io::Result<()>
 }
 
 /// `CNI_NETNS`: the name in /var/run/netns, spelled as containerd does, because plugins' daemons mount that directory. A
-/// pod that was added under another path, as by earlier releases, keeps that, because CHECK compares it with the result.
+/// pod that was added while it had no name keeps that path, because CHECK compares it with the result.
 pub(super) fn cni_netns(config: &PluginsConfig, joined: &Joined) -> PathBuf {
     let held = config.netns_dir.join(&joined.container);
     let named = named_netns::path(&config.instance_id, &joined.container);

@@ -163,10 +163,7 @@ impl Task {
         let mut has_settled = false;
         loop {
             // The first report ends the controller's assignments, so the node must hold these addresses by then.
-            if !has_settled && fitness[0].can_serve && speaker.is_settled() {
-                speaker.remove_interface_addresses()?;
-                has_settled = true;
-            }
+            has_settled = has_settled || fitness[0].can_serve && speaker.is_settled();
             net.services.set_api_frontend(self.api_frontend(&speaker));
             self.shared.set(
                 (has_settled && key.is_some()).then(|| speaker.report()),

@@ -19,7 +19,7 @@ use super::{Networking, Pods, peers, pod_cidr, quarantine, repair, service_cidrs
 use crate::cidr::ClusterCidr;
 use crate::network::{
     Enforcement, Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, Policies,
-    PolicyHandle, upgrade_masquerade,
+    PolicyHandle,
 };
 use crate::service::DataPath;
 
@@ -31,15 +31,6 @@ pub(super) fn start(
     pods: Arc<dyn Pods>,
     supervisor: &Supervisor,
 ) {
-    // The Service data path does not wait for the pod network. A table with WireGuard's rule is recent enough.
-    if !net.config.has_plugins()
-        && !wireguard::is_on(net)
-        && !pods.sandboxes().is_empty()
-        && let Ok(own) = pod_cidr::current(net)
-        && let Err(error) = upgrade_masquerade(&network_config(net, own))
-    {
-        tracing::warn!(%error, "failed to update the masquerade table");
-    }
     let (policies, handle) = Policies::new(data_path.clone(), net.config.cluster_cidr.ranges());
     let may_enforce = CancellationToken::new();
     let state = (policies, net.clone(), may_enforce.clone());

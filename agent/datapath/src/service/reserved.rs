@@ -14,7 +14,6 @@ use pintle_util::sort::CollectTree as _;
 
 use super::datapath::remove_frontends;
 use crate::link_names::is_own_link;
-use crate::netlink::balanced_addresses;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -75,15 +74,14 @@ impl Endpoints {
     }
 }
 
-/// Without the addresses that the node announces for load balancers.
+/// The addresses of the host's interfaces, without those of Pintle's own.
 fn local_addresses() -> BTreeSet<IpAddr> {
-    let balanced = balanced_addresses();
     let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
     let interfaces = interfaces.filter(|it| !is_own_link(&it.interface_name));
     let addresses = interfaces.filter_map(|interface| {
         let address = interface.address?;
         if let Some(v6) = address.as_sockaddr_in6() {
-            return (!balanced.contains(&v6.ip())).then(|| v6.ip().into());
+            return Some(v6.ip().into());
         }
         Some(address.as_sockaddr_in()?.ip().into())
     });

@@ -2,21 +2,14 @@
 //! does not record that.
 
 use std::io::ErrorKind;
-use std::path::Path;
 
+use crate::network::NetworkError;
 use crate::network::sysctl::{set_sysctl, sysctl_path};
-use crate::network::{NetworkError, ipam};
 
 pub(super) const FORWARDING: &str = "net/ipv4/ip_forward";
 pub(super) const CLOSE_WAIT: &str = "net/netfilter/nf_conntrack_tcp_timeout_close_wait";
 const FORWARDING_6: &str = "net/ipv6/conf/all/forwarding";
 const CONF: &str = "net/ipv6/conf";
-/// The files in which releases up to 0.4.0 kept the values that their teardown restored.
-const RECORDS: [&str; 3] = [
-    "ip_forward.before",
-    "ipv6_forwarding.before",
-    "accept_ra.before",
-];
 
 /// False if the kernel was built without IPv6 or booted with `ipv6.disable=1`.
 pub fn has_ipv6() -> bool {
@@ -70,11 +63,6 @@ pub(super) fn keep_accepting_advertisements() -> Result<(), NetworkError> {
         }
     }
     Ok(())
-}
-
-pub(super) fn remove_records(state_dir: &Path) -> Result<(), NetworkError> {
-    let remove = |name: &&str| ipam::remove_file(&state_dir.join(name));
-    Ok(RECORDS.iter().try_for_each(remove)?)
 }
 
 /// The line of `pintle down` about what it leaves on.

@@ -308,10 +308,6 @@ fn what_belongs_to_no_pod_is_removed() {
     drop(node);
 
     let path = state.path().to_owned();
-    // Releases up to 0.4.0 wrote these.
-    let samples = pintle_samples::of(pintle_util::formats::IPAM, "accept_ra.json");
-    std::fs::write(path.join("accept_ra.before"), &samples.read()[0]).unwrap();
-    std::fs::write(path.join("ip_forward.before"), "0").unwrap();
     let leftovers = host.run(move || {
         cleanup(INSTANCE, &path).unwrap();
         cleanup(INSTANCE, &path).unwrap();

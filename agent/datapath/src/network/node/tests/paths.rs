@@ -236,7 +236,7 @@ fn routes_to_pods_stay_on_the_link_of_their_node_beside_a_vpn() {
         host.start();
         host.stop();
         host.shell(&format!("{VPN}\n{rules}"));
-        // As the kernel bound the route of 0.3.0.
+        // A route that is bound to the wrong interface.
         let metric = crate::network::routes::route_metric(INSTANCE);
         host.shell(&format!(
             "ip route replace 10.244.2.0/24 via 192.0.2.2 dev vpn0 onlink proto 112 metric {metric}"

@@ -159,7 +159,6 @@ fn a_pods_udp_socket_connects_without_endpoints_and_follows_them() {
     assert_eq!(site.connections(), 0);
 }
 
-/// A pod that is translated at the socket has the same state as every pod of 0.4.0.
 #[test]
 fn udp_sockets_outlast_a_change_of_translation_in_both_directions() {
     let Some(mut site) = Site::new("udp-upgrade") else {

@@ -1,6 +1,5 @@
 //! Which addresses count as the pod's own node, and what stays out of a pod's reach there.
 
-use pintle_ebpf_abi::map;
 use pintle_kube_types::cluster_dns::ClusterDns;
 
 use super::super::ipv6::{FAR_6, NEAR_6, second};
@@ -186,35 +185,6 @@ fn strict_egress_covers_the_node_but_not_its_probes() {
     bench.check_dropped(&a, (GATEWAY, 53), a_ip);
     bench.apply(vec![PolicyChange::Strict(None), policy(deny_all())]);
     a.ask((GATEWAY, 53)).unwrap();
-}
-
-/// Release 0.2.0 pinned the same maps, except these.
-#[test]
-fn maps_without_the_nodes_addresses_are_adopted() {
-    let Some(mut bench) = Bench::new("policy-adopted", DataPath::open) else {
-        return;
-    };
-    bench.apply(vec![policy(deny_all())]);
-    let (a, a_ip) = bench.start("a");
-    let (_b, b_ip) = bench.start("b");
-    let outbound = Echo::open(&a, &bench.host, DNS, 90);
-    for name in [map::LOCAL_ADDRESSES, "ALLOWED_FRAGMENTS", "FORWARDED"] {
-        let pin = crate::service::pins::of(&bench.test.config().bpffs_dir, name);
-        std::fs::remove_file(pin).unwrap();
-    }
-    let is_done = AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            while !is_done.load(Ordering::Relaxed) {
-                assert!(outbound.answers());
-            }
-        });
-        bench.restart(vec![policy(deny_all())]);
-        is_done.store(true, Ordering::Relaxed);
-    });
-    assert!(outbound.answers());
-    assert_eq!(bench.data_path.drops(a_ip), 0);
-    bench.check_dropped(&a, (b_ip, 80), a_ip);
 }
 
 #[test]
