@@ -10,7 +10,6 @@
 //! The `extern` functions are global, so that the verifier checks each of them once.
 
 pub(crate) mod host_flows;
-pub(crate) mod legacy;
 pub(crate) mod queue;
 pub(crate) mod recent;
 pub(crate) mod record;
@@ -19,7 +18,7 @@ pub(crate) mod reorder;
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::conntrack::{
-    AWAITING, EVICTABLE, Pair, Phase, REPLY, Segment, current, follow, is_steady,
+    AWAITING, EVICTABLE, Pair, Phase, REPLY, Segment, follow, is_steady,
 };
 use pintle_ebpf_abi::table::Table;
 use pintle_ebpf_abi::{
@@ -208,9 +207,6 @@ fn is_refused(key: &FlowKey, whose: u32) -> bool {
 #[inline(always)]
 fn track(found: &mut Translation, control: u32, end: u32, ack: u32, whose: u32) -> u32 {
     let mut outcome = find_record(found, control, end, whose);
-    if outcome == NEW && legacy::import(&found.key, whose, control as u8) {
-        outcome = find_record(found, control, end, whose);
-    }
     for _ in 0..RETRIES {
         if outcome != DUE {
             return outcome;
@@ -356,7 +352,7 @@ extern "C" fn classify(key: &FlowKey, own: u32, other: u32, control: u32) -> u32
     let Some(key) = checked(key) else {
         return ENDED;
     };
-    let (own, other, control) = (current(own), current(other), control as u8);
+    let control = control as u8;
     let pair = Pair { own, other };
     if own & REPLY != 0 && (!is_tcp(key) || control & SYN != 0) {
         sample::answered(key.source);
@@ -405,7 +401,7 @@ fn may_be_foreign(reply: &FlowKey, flags: u32) -> bool {
 #[inline(never)]
 extern "C" fn next_state(state: u64, protocol: u32, control: u32, end: u32, ack: u32) -> u64 {
     let Pair { own, other } = unpack(state);
-    let (own, other, control) = (current(own), current(other), control as u8);
+    let control = control as u8;
     pack(if protocol == u32::from(IPPROTO_UDP) {
         Pair {
             own: own & !OPENING,

@@ -24,7 +24,7 @@ use pintle_ebpf_abi::{
 use crate::argument::{checked, checked_mut};
 use crate::backend::{ANY_PORT, PREVIOUS};
 use crate::conntrack::record::{self, CREATED, FULL, TAKEN, create_record};
-use crate::conntrack::{Translation, legacy, recent};
+use crate::conntrack::{Translation, recent};
 use crate::packet::Packet;
 use crate::table::seconds;
 use crate::tuple::{copy, is_tcp, reversed};
@@ -165,7 +165,7 @@ extern "C" fn vacate_port(new: &Translation, attempt: u32) -> u32 {
     let takes_closed = attempt >= CLOSED
         || attempt == 0 && new.flow.flags & PREVIOUS != 0
         || attempt >= LOW && is_tcp(reply) && Cursor::of(new).is_some_and(|it| it.is_hurried(now));
-    if !takes_closed && recent::has_any(reply) || legacy::has(reply, new.flow.flags) {
+    if !takes_closed && recent::has_any(reply) {
         return 0;
     }
     // A local backend's own flow would take the translated packets for its replies.

@@ -284,7 +284,7 @@ pub(crate) fn connect<const K: u8>(sock: &Sock<'_, K>) -> i32 {
     let cookie = sock.cookie();
     let is_released = state::will_be_released(cookie) != 0;
     if (protocol == IPPROTO_UDP || !is_released) && has_packet_path(owner, &frontend) {
-        // An earlier release may have connected it to a backend.
+        // It may have been connected to a backend of a Service that has no packet path.
         state::disconnect(cookie, pack(sock.address(), sock.port()));
         return ALLOW;
     }
@@ -403,7 +403,7 @@ pub(crate) fn send<const K: u8>(sock: &Sock<'_, K>) -> i32 {
         local::track(sock, sock.address(), sock.port());
         return ALLOW;
     };
-    // A socket keeps the backend that an earlier release gave it.
+    // A socket that was translated here keeps its backend, also once the frontend has a packet path.
     let mut backend = state::backend(cookie, asked, owner);
     if backend == 0 && has_packet_path(owner, &frontend) {
         return ALLOW;

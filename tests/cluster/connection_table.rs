@@ -215,9 +215,6 @@ fn quiet_connections_outlive_closed_ones() {
         &["status"],
         &[&format!("104 of at most {limit} connections")],
     );
-    let status = site.node.status();
-    let fullest = status.split_once("highest usage: ").unwrap().1;
-    assert!(!fullest.starts_with("FLOWS"), "{status}");
 }
 
 #[test]

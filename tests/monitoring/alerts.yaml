@@ -23,8 +23,8 @@ tests:
       - {series: 'pintle_net_path_up', values: '1x30'}
       - {series: 'pintle_net_service_fault', values: '0x30'}
       - {series: 'pintle_net_dropped_total{reason="policy-ingress"}', values: '0+9x30'}
-      - {series: 'pintle_net_map_entries{map="FLOWS"}', values: '100x30'}
-      - {series: 'pintle_net_map_capacity{map="FLOWS"}', values: '100x30'}
+      - {series: 'pintle_net_map_entries{map="PEERS"}', values: '100x30'}
+      - {series: 'pintle_net_map_capacity{map="PEERS"}', values: '100x30'}
       - {series: 'pintle_net_map_entries{map="BACKENDS"}', values: '50x30'}
       - {series: 'pintle_net_map_capacity{map="BACKENDS"}', values: '100x30'}
     promql_expr_test:

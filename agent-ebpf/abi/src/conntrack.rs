@@ -2,14 +2,11 @@
 //!
 //! A connection's record is one entry of [`Table::Connections`](crate::table::Table) for each direction. The flags of an
 //! entry say what its sender has sent, and a [`Pair`] of them gives the [`Phase`] and the timeout.
-//!
-//! The entries of release 0.4.0 are adopted in place. It has overwritten the bits from [`LAST`] on, so they lack
-//! [`CURRENT`].
 
 #[cfg(test)]
 mod tests;
 
-use crate::{ESTABLISHED, FINISHED, LAST, OPENING, ROUTE_FLAGS, SEEN, TCP_TIMEOUT, UNTOUCHED};
+use crate::{FINISHED, LAST, OPENING, TCP_TIMEOUT, UNTOUCHED};
 
 /// An array that holds the eviction queues. The programs write a ticket there for each [`EVICTABLE`] record.
 pub const EVICTIONS: &str = "EVICTIONS";
@@ -19,12 +16,10 @@ pub const QUEUE_PARTS: u32 = 6;
 pub const CONNTRACK: &str = "CONNTRACK";
 /// The slots in one of the [`QUEUE_PARTS`].
 pub const PART_SIZE: u32 = 0;
-/// 1 if `FLOWS` and `POD_FLOWS` are those of an earlier release, and may hold connections.
-pub const HAS_LEGACY: u32 = 1;
 /// The host's `nf_conntrack_udp_timeout`, and at the next index its `nf_conntrack_udp_timeout_stream`.
 pub const HOST_TIMEOUTS: u32 = 2;
 
-/// Flag: the flags below and [`OPENING`] are valid.
+/// Flag of every entry. Without it, the programs of 0.6.0 would reset the state of a connection after a rollback.
 pub const CURRENT: u32 = 1 << 31;
 /// Flag: the entry is for packets from the backend.
 pub const REPLY: u32 = 1 << 30;
@@ -33,7 +28,7 @@ pub const RESET: u32 = 1 << 29;
 /// Flag of both entries: the record is in an eviction queue, and counts towards no share.
 pub const EVICTABLE: u32 = 1 << 28;
 /// Flag: a segment has gone this way to which a live peer would respond, and none has yet.
-pub const AWAITING: u32 = SEEN;
+pub const AWAITING: u32 = 64;
 /// For TCP, the [`mark`] of the sender's next sequence number, or 0 if that is unknown. For UDP, the second in which the
 /// flow began.
 pub const MARK: u32 = 0xf_ffff << LAST;
@@ -131,16 +126,6 @@ pub const fn follow(flags: u32, end: u32) -> u32 {
     }
 }
 
-/// The flags of an entry that 0.4.0 may have written.
-#[inline]
-pub const fn current(flags: u32) -> u32 {
-    if flags & CURRENT == 0 {
-        flags & (ROUTE_FLAGS | FINISHED | ESTABLISHED) | CURRENT
-    } else {
-        flags
-    }
-}
-
 /// Whether a packet needs no look at the other direction, given the seconds that its entry has left.
 #[inline]
 pub const fn is_steady(flags: u32, is_tcp: bool, control: u8, left: u32) -> bool {
@@ -151,9 +136,7 @@ pub const fn is_steady(flags: u32, is_tcp: bool, control: u8, left: u32) -> bool
     } else {
         PARTIAL_TIMEOUT
     };
-    flags & (CURRENT | EVICTABLE | OPENING) == CURRENT
-        && control & (SYN | FIN | RST) == 0
-        && left >= timeout
+    flags & (EVICTABLE | OPENING) == 0 && control & (SYN | FIN | RST) == 0 && left >= timeout
 }
 
 impl Pair {

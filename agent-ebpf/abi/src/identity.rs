@@ -6,7 +6,7 @@
 //!   table, identity    ──or its default──▶  set of ports
 //! ```
 //! Tables and directories are entries of `REMOTES` like rule sets, under numbers that no rule set has. A table's key has
-//! the identity in place of an IPv4 address. The programs of 0.5.0 take a table for an empty set of ports, and deny.
+//! the identity in place of an IPv4 address.
 
 /// The lowest number of a directory or a table. Rule sets and sets of ports have lower ones.
 pub const FIRST: u32 = 1 << 30;

@@ -1,6 +1,6 @@
 //! What the [tables](crate::table) keep of sockets, NetworkPolicy flows, session affinity and IPv6 clients.
 //!
-//! Each of these is also written to an LRU map, which is all that the programs of 0.3.0 know.
+//! Each of these is also written to an LRU map, which alone has the entries that a table does not take.
 
 use crate::{Address6, Entry};
 

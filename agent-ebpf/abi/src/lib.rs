@@ -29,12 +29,10 @@ pub const VERSION: u32 = 10;
 /// namespaces are whose. Programs of before and after an upgrade use them at the same time. What they
 /// hold must mean the same beside any other map, so no number of a rule set is in them; those of services
 /// follow from their names.
-pub const LASTING: [(&str, u32); 33] = [
+pub const LASTING: [(&str, u32); 31] = [
     (map::PEERS, 1),
     (map::UDP_FLOWS, 1),
     (map::CONNECTED, 1),
-    (map::FLOWS, 1),
-    (map::POD_FLOWS, 1),
     (map::NODE, 1),
     (map::NAMESPACES, 1),
     (map::VERDICTS, 1),
@@ -112,8 +110,6 @@ pub const MAX_OPEN: u32 = 65_536;
 pub const MAX_LOADS: u32 = 4_096;
 /// Clients whose backend is remembered for a Service with session affinity.
 pub const MAX_AFFINITIES: u32 = 16_384;
-/// Capacity of [`map::FLOWS`] and [`map::POD_FLOWS`], unless an earlier release has created them.
-pub const MAX_FLOWS: u32 = 64;
 /// Datagrams in fragments whose ports are remembered; the least recently used go first.
 pub const MAX_FRAGMENTS: u32 = 2_048;
 
@@ -235,23 +231,19 @@ pub const UNTOUCHED: u32 = 2;
 pub const OF_POD: u32 = 4;
 /// Flag of a [`Flow`]: its sender has not completed the handshake, or has sent no datagram.
 pub const OPENING: u32 = 8;
-/// Flag of a [`Flow`]: it is a valid entry of [`table::Table::Connections`], in any phase. In [`map::FLOWS`], its
-/// connection is established.
+/// Flag of a [`Flow`]: it is a valid entry of [`table::Table::Connections`], in any phase.
 pub const ESTABLISHED: u32 = 16;
-/// Flag of a [`Flow`] in [`map::FLOWS`]: a packet has gone that way, other than the first SYN and since the last RST.
-pub const SEEN: u32 = 64;
 /// Flag of a [`Flow`]: a FIN has gone that way.
 pub const FINISHED: u32 = 32;
 /// Flag of a [`Flow`]: it has no Service. Another connection had its tuple, so it has another source port.
 pub const MOVED: u32 = 128;
 /// The flags of a [`Flow`] that say where it goes, and not what state it is in.
 pub const ROUTE_FLAGS: u32 = THROUGH | UNTOUCHED | OF_POD | MOVED;
-/// The time of a [`Flow`] is in nanoseconds of the monotonic clock, shifted right by so many bits: ticks of 67 ms.
+/// Nanoseconds of the monotonic clock, shifted right by so many bits, are ticks of 67 ms.
 pub const TICK: u32 = 26;
 /// Seconds of silence after which an established TCP connection is forgotten: `nf_conntrack_tcp_timeout_established`.
 pub const TCP_TIMEOUT: u32 = 432_000;
-/// The bits of [`Flow::flags`] from here on belong to [`conntrack`]. In [`map::FLOWS`] they are the time of a packet that
-/// may have been the last one that way, or 0.
+/// The bits of [`Flow::flags`] from here on belong to [`conntrack`].
 pub const LAST: u32 = 8;
 
 /// SNAT prefers the ports from here on. By default, sockets (`net.ipv4.ip_local_port_range`) and masquerading use only
@@ -725,11 +717,6 @@ entry! {
 }
 
 impl Flow {
-    /// Whether it is of a connection that has not ended, as far as packets tell; of datagrams none does.
-    pub const fn goes_on(&self) -> bool {
-        self.flags >> LAST == 0 || self.flags & ESTABLISHED != 0
-    }
-
     /// The key of the packets that come the other way.
     #[inline]
     pub const fn reverse(&self, protocol: u32) -> FlowKey {

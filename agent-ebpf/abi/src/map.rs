@@ -22,10 +22,6 @@ pub const OPEN: &str = "OPEN";
 pub const LOADS: &str = "LOADS";
 /// `AffinityKey` → `Affinity`.
 pub const AFFINITIES: &str = "AFFINITIES";
-/// `FlowKey` → `Flow`, of external clients. Only releases up to 0.4.0 track connections there.
-pub const FLOWS: &str = "FLOWS";
-/// The same of pods, `OF_POD`.
-pub const POD_FLOWS: &str = "POD_FLOWS";
 /// A slot for the address of a pod or a backend → 1 once SNAT has used a port below `FIRST_PORT` for it.
 pub const LOW_PORTS: &str = "LOW_PORTS";
 /// One entry, with the arrays that only the programs use.
@@ -91,8 +87,7 @@ pub const XDP_PAUSED: &str = "XDP_PAUSED";
 /// end of such a socket, so the entry stays until it is evicted.
 pub const KERNEL_SOCKETS: &str = "KERNEL_SOCKETS";
 
-/// The maps that start small, each with its slot: an array of one map, through which the programs find it. Earlier
-/// releases use the same maps directly.
+/// The maps that start small, each with its slot: an array of one map, through which the programs find it.
 pub const GROWING: [(&str, &str); 4] = [
     (FRONTENDS, "FRONTENDS_SLOT"),
     (BACKENDS, "BACKENDS_SLOT"),

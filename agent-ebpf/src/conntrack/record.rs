@@ -12,7 +12,7 @@ use pintle_ebpf_abi::conntrack::{
 use pintle_ebpf_abi::table::{OWNER_SHIFT, Table, Tracked};
 use pintle_ebpf_abi::{ESTABLISHED, Flow, FlowKey, LAST, OF_POD, OPENING, ROUTE_FLAGS, UNTOUCHED};
 
-use super::{Translation, legacy, queue};
+use super::{Translation, queue};
 use crate::argument::{checked, checked_mut};
 use crate::table::{self, seconds};
 use crate::tuple::{CLOSED_PORT, copy, is_tcp};
@@ -121,13 +121,12 @@ fn take(key: &FlowKey, entry: &mut Entry, flags: u32) -> bool {
     }
     // The agent may be copying the table, and then sweeps the copy.
     entry.expires = 0;
-    legacy::forget(key, flags);
     table::remove_uncounted(Table::Connections, key)
 }
 
 /// What the replies to packets with this key become.
 #[inline(always)]
-pub(super) fn reply_flow(key: &FlowKey, flags: u32) -> Flow {
+fn reply_flow(key: &FlowKey, flags: u32) -> Flow {
     Flow {
         source: key.destination,
         destination: key.source,

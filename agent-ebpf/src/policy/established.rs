@@ -20,7 +20,7 @@ use crate::ip6::IPPROTO_ICMPV6;
 use crate::table::{self, Share, seconds};
 use crate::{alias, maps, tuple};
 
-// The bits of `Verdict::opener` above the opener. The programs of 0.3.0 ignore them.
+// The bits of `Verdict::opener` above the opener.
 const BOTH_SEEN: u32 = SENT_PACKET | SENT_PACKET << 1;
 const BOTH_FINISHED: u32 = SENT_FIN | SENT_FIN << 1;
 /// The flow is in the table.

@@ -4,8 +4,9 @@
 //! has a list in that table, with the backend of each frontend that it sends to. The kernel locks a socket around its
 //! hooks, so no two CPUs change one list.
 //!
-//! PEERS, UDP_FLOWS and CONNECTED have copies for the programs of 0.3.0, and the only state of sockets that those
-//! translated. A release removes the copies too, so that closed sockets evict nothing there.
+//! The LRU maps PEERS, UDP_FLOWS and CONNECTED have copies of the state of UDP sockets. They alone have the frontends
+//! beyond [`MAX_SOCKET_FLOWS`], and the connection of a socket whose [`origin`] is unknown. A release removes the
+//! copies too, so that closed sockets evict nothing there.
 //!
 //! The `extern` functions are global, so that the verifier checks each of them once.
 

@@ -208,15 +208,14 @@ fn samples_of_the_connection_flags() {
             pair.phase()
         )
     };
-    // One bit of an established connection's first entry is flipped, and the entry is read as the programs do.
+    // One bit of an established connection's first entry is flipped.
     for bit in 0..u32::BITS {
         let pair = Pair {
-            own: conntrack::current(0x8000_0010 ^ 1 << bit),
+            own: 0x8000_0010 ^ 1 << bit,
             other: 0xc000_0010,
         };
         writeln!(written, "bit {bit}: {}", describe(pair)).unwrap();
     }
-    writeln!(written, "of 0.4.0: {:08x}", conntrack::current(0x7fff_ffff)).unwrap();
     let (client, server) = (0x1234_5678_u32, 0x9abc_def0_u32);
     let segments = [
         ("SYN", true, 0x02, 1),

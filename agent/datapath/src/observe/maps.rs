@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use aya::maps::{HashMap, Map, MapData, MapError, RingBuf};
 use ipnet::IpNet;
-use pintle_ebpf_abi::table::{self, Counter};
+use pintle_ebpf_abi::table::Counter;
 use pintle_ebpf_abi::{
     ANYWHERE_6, Address6, Entry, Flow, FlowKey, Peer, PeerKey, Prefix, Prefix6, Reason,
     ServiceCount, is_alias, map,
@@ -18,7 +18,7 @@ use pintle_ebpf_abi::{
 use pintle_util::sort::Order as _;
 
 use crate::cidr;
-use crate::service::tables::{SPECS, Tables};
+use crate::service::tables::{CONNECTIONS, SPECS, Tables};
 use crate::service::{pins, sizes};
 use crate::sys::bpf;
 use crate::sys::bpf::entries::{Layout, count, entries, sums};
@@ -226,7 +226,7 @@ impl LiveMaps {
                 flows.insert(key, flow);
             }
         });
-        read.map_err(|source| unreadable(map::FLOWS, source))?;
+        read.map_err(|source| unreadable(CONNECTIONS, source))?;
         Ok(flows)
     }
 
@@ -239,10 +239,7 @@ impl LiveMaps {
     /// How full the maps are, but for those that always are.
     pub fn usage(&self) -> Result<Vec<MapUsage>, MapsError> {
         let mut found = Vec::new();
-        // A data path of 0.5.0 has no limits, and its maps have their full sizes.
-        let has_limits = self.pin(map::LIMITS).exists();
-        let limits = has_limits.then(|| self.entries::<u32, u32>(map::LIMITS));
-        let limits = limits.transpose()?.unwrap_or_default();
+        let limits = self.entries::<u32, u32>(map::LIMITS)?;
         let limit = |name: &str| {
             let index = map::GROWING.iter().position(|(other, _)| *other == name)?;
             limits.get(index).map(|(_, limit)| *limit)
@@ -270,8 +267,7 @@ impl LiveMaps {
                 Err(source) => return Err(MapsError::Read { map, source }),
             }
         }
-        // A data path of 0.3.0 has no tables.
-        for spec in SPECS.iter().filter(|_| self.pin(table::TABLES).exists()) {
+        for spec in SPECS {
             let usage = Tables::at(&self.bpffs_dir).usage(spec);
             let usage = usage.map_err(|source| unreadable(spec.name, source))?;
             found.push(MapUsage {

@@ -62,7 +62,7 @@ impl Observer {
             this.report_full(status).await;
         });
         let (bpffs_dir, view) = (self.bpffs_dir.clone(), self.view.clone());
-        tables::start(bpffs_dir, view, service.status(), supervisor);
+        tables::start(bpffs_dir, view, supervisor);
     }
 
     async fn read_drops(&self) -> Result<(), Box<dyn Error + Send + Sync>> {

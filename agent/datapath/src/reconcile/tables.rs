@@ -13,14 +13,12 @@ use pintle_util::error::chain;
 use pintle_view::View;
 use pintle_view::health::Subsystem;
 use tokio::io::Interest;
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::observe::LiveMaps;
 use crate::observe::crowding::{self, Crowded, Refusals};
-use crate::service::ServiceStatus;
 use crate::service::tables::{SPECS, Tables, Usage};
 use crate::sys;
 
@@ -34,26 +32,18 @@ const CROWDED: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_secs(15);
 /// which is also at least so many times as long as its scan takes. Removals do not count: to defer them saves nothing.
 const REST: u32 = 100;
-/// After the first sync, pods may have the programs of an earlier release for a while. So long each round adopts their
-/// connections,
-const TAKEOVER: Duration = Duration::from_mins(1);
-/// and later this often, which is also when a table that counts as empty is swept.
+/// How often a table that counts as empty is swept. It may have evictable records, which no counter includes.
 const THOROUGH: Duration = Duration::from_mins(10);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-pub(super) fn start(
-    bpffs_dir: PathBuf,
-    view: View,
-    status: watch::Receiver<ServiceStatus>,
-    supervisor: &Supervisor,
-) {
+pub(super) fn start(bpffs_dir: PathBuf, view: View, supervisor: &Supervisor) {
     let component = supervisor.component("node/tables").graceful();
     component.restart_with(
-        (bpffs_dir, view, status, supervisor.shutdown()),
+        (bpffs_dir, view, supervisor.shutdown()),
         |state| async move {
-            let (bpffs_dir, view, status, shutdown) = &*state;
-            run(bpffs_dir, view, status.clone(), shutdown).await
+            let (bpffs_dir, view, shutdown) = &*state;
+            run(bpffs_dir, view, shutdown).await
         },
     );
 }
@@ -62,10 +52,7 @@ pub(super) fn start(
 #[derive(Clone)]
 struct Keeper {
     tables: Tables,
-    /// When the links got this release's programs. Those of 0.3.0 would close an adopted connection and reuse its port
-    /// without changing the table.
-    synced: Option<Instant>,
-    next_adoption: Instant,
+    next_thorough_round: Instant,
     /// For each of [`SPECS`].
     next_sweeps: Vec<Instant>,
 }
@@ -75,14 +62,9 @@ impl Keeper {
         let tables = &self.tables;
         // Growth comes first: new connections wait for it.
         SPECS.iter().try_for_each(|spec| tables.resize(spec))?;
-        let is_thorough = self.synced.is_some() && Instant::now() >= self.next_adoption;
+        let is_thorough = Instant::now() >= self.next_thorough_round;
         if is_thorough {
-            let is_new = self.synced.is_some_and(|it| it.elapsed() < TAKEOVER);
-            self.next_adoption = Instant::now() + if is_new { INTERVAL } else { THOROUGH };
-            tables.adopt()?;
-            if self.synced.is_some_and(|it| it.elapsed() >= THOROUGH) {
-                tables.clear_legacy()?;
-            }
+            self.next_thorough_round = Instant::now() + THOROUGH;
         }
         for (spec, next) in SPECS.iter().zip(&mut self.next_sweeps) {
             let begun = Instant::now();
@@ -95,27 +77,19 @@ impl Keeper {
     }
 }
 
-async fn run(
-    bpffs_dir: &Path,
-    view: &View,
-    mut status: watch::Receiver<ServiceStatus>,
-    shutdown: &CancellationToken,
-) -> Result<(), Failure> {
+async fn run(bpffs_dir: &Path, view: &View, shutdown: &CancellationToken) -> Result<(), Failure> {
     let mut alarms = LiveMaps::open(bpffs_dir)?.ring(table::ALARMS)?;
     let watched = sys::watch(alarms.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
     let now = Instant::now();
     let mut keeper = Keeper {
         tables: Tables::at(bpffs_dir),
-        synced: None,
-        next_adoption: now,
+        // Not at once, which would compete with the start of the node.
+        next_thorough_round: now + INTERVAL,
         next_sweeps: vec![now; SPECS.len()],
     };
     let mut reporter = Reporter::default();
     loop {
         while alarms.next().is_some() {}
-        if status.borrow_and_update().synced {
-            keeper.synced.get_or_insert_with(Instant::now);
-        }
         let busy = pintle_supervisor::busy();
         let usage;
         (usage, keeper) = spawn_blocking(move || (keeper.round(), keeper)).await?;
@@ -132,7 +106,6 @@ async fn run(
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(if is_alarmed { CROWDED } else { INTERVAL }) => {}
-            Ok(()) = status.changed(), if keeper.synced.is_none() => {}
             ready = watched.readable() => ready?.clear_ready(),
         }
     }

@@ -45,7 +45,7 @@ const SIZED: [Sized; 11] = [
     sized(map::SOURCES, 32_768, 64),
     sized(map::REMOTES, 262_144, 64),
     sized(map::PORTS, 32_768, 64),
-    // These three have only copies of what the table of sockets holds.
+    // These three have mostly copies of what the table of sockets holds.
     sized(map::PEERS, 4_096, 88),
     sized(map::UDP_FLOWS, 2_048, 88),
     sized(map::CONNECTED, 4_096, 88),
@@ -67,7 +67,7 @@ const SIZED_6: [Sized; 8] = [
     sized(map::REMOTE_ADDRESSES, 16_384, 104),
 ];
 
-/// Entries of a map that nothing uses, such as these without IPv6. Earlier releases replace a pinned map of this size.
+/// Entries of a map that nothing uses, such as these without IPv6.
 pub(crate) const UNUSED: u32 = 64;
 
 /// The capacity with which a map of this limit is created. Those of [`map::GROWING`] start below their limits.
@@ -236,8 +236,7 @@ mod tests {
         let mut checked = 0;
         for (name, pin) in pins::present(&node.config().bpffs_dir).unwrap() {
             let kind = MapInfo::from_pin(pin).unwrap().map_type().unwrap();
-            // The programs insert nothing into the flow maps of earlier releases.
-            if kind == MapType::LruHash && name != map::FLOWS && name != map::POD_FLOWS {
+            if kind == MapType::LruHash {
                 assert!(sizes.contains(&(name.as_str(), 65_536)), "{name}");
                 checked += 1;
             }

@@ -5,7 +5,6 @@
 
 mod clients;
 pub(crate) mod connections;
-mod legacy;
 mod policies;
 mod sockets;
 pub(crate) mod upkeep;
@@ -173,10 +172,10 @@ impl Tables {
         Ok(own.collect_tree())
     }
 
-    /// The changes that CPUs have not yet added to [`table::COUNTERS`]. A data path of 0.4.0 has none.
+    /// The changes that CPUs have not yet added to [`table::COUNTERS`].
     fn batches(&self, table: Table) -> Result<BTreeMap<Counter, u32>, MapError> {
         let mut sums = BTreeMap::<Counter, u32>::new();
-        if table != Table::Connections || !pins::of(&self.bpffs_dir, table::BATCHES).exists() {
+        if table != Table::Connections {
             return Ok(sums);
         }
         let slots: PerCpuArray<MapData, <Batch as Entry>::Bytes> = self.pinned(table::BATCHES)?;

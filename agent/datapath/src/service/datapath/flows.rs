@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::os::fd::AsFd;
 
 use aya::maps::MapError;
-use pintle_ebpf_abi::conntrack::{CURRENT, RESET};
+use pintle_ebpf_abi::conntrack::RESET;
 use pintle_ebpf_abi::kept::PARKED;
 use pintle_ebpf_abi::{
     Backend, Connection, Entry, FINISHED, Flow, FlowKey, FrontendKey, INSIDE, MOVED, OUTSIDE, Peer,
@@ -18,6 +18,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::{DataPath, DataPathError, is_not_found, map_error, pins};
 use crate::service::stranded::nowhere;
+use crate::service::tables::connections::is_evictable;
 use crate::service::tables::{CONNECTIONS, Tables};
 use crate::sys::bpf;
 
@@ -136,7 +137,7 @@ impl DataPath {
             };
             connected.insert(flow, backend);
         }
-        // The programs of 0.3.0 write only this map, so it is never the older one.
+        // Only this map has the sockets of unknown origin. Every change is written to it, so it is never the older one.
         connected.extend(self.entries::<UdpFlowKey, Backend>(map::CONNECTED)?);
         connected.retain(|flow, backend| !is_valid(flow, *backend));
         Ok(connected.into_iter().collect())
@@ -190,9 +191,9 @@ impl DataPath {
         let mut addresses = HashSet::new();
         self.each_flow(|way, flow| {
             // An evictable record may be that of a handshake, or of an open connection beyond its share.
-            let is_open = flow.flags & (CURRENT | FINISHED | RESET) == CURRENT;
+            let is_open = flow.flags & (FINISHED | RESET) == 0;
             if way.protocol == u32::from(TCP)
-                && (flow.goes_on() || is_open)
+                && (!is_evictable(&flow) || is_open)
                 && candidates.contains_key(&way.destination)
             {
                 addresses.insert(way.destination);

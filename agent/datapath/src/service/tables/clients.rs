@@ -1,12 +1,12 @@
 //! The aliases of IPv6 clients, which must last as long as a connection in the connection table has them.
 
-use aya::maps::{HashMap, MapData, MapError};
+use aya::maps::MapError;
 use pintle_ebpf_abi::kept::{KeptAlias, alias_key, is_alias_key};
-use pintle_ebpf_abi::table::{NEVER, Table, Tracked};
-use pintle_ebpf_abi::{Address6, Entry, Flow, FlowKey, is_client_alias, map};
+use pintle_ebpf_abi::table::{Table, Tracked};
+use pintle_ebpf_abi::{Address6, Flow, FlowKey, is_client_alias, map};
 
 use super::connections::is_evictable;
-use super::{Opened, Raw, Tables, found};
+use super::{Opened, Tables};
 use crate::sys::clock;
 
 /// Seconds before a scan of the connections in which one that it misses may have been established.
@@ -30,9 +30,9 @@ impl Tables {
         Some(entry.ok()??.value)
     }
 
-    /// The aliases and addresses of all such clients. A data path of 0.3.0 has none.
+    /// The aliases and addresses of all such clients.
     pub(crate) fn clients(&self) -> Result<Vec<(u32, Address6)>, MapError> {
-        found(self.open(Table::Clients))?.map_or(Ok(Vec::new()), |table| kept(&table))
+        kept(&self.open(Table::Clients)?)
     }
 
     /// Keeps a client's established connections while `switch` gives its address the cluster's alias `new`, as when it
@@ -77,22 +77,22 @@ impl Tables {
         replaced.try_for_each(|(_, key, _)| table.remove(key))
     }
 
-    /// Removes the aliases that no connection has, and enters those of connections that were adopted.
+    /// Removes the aliases that no connection has.
     pub(super) fn prune_clients(&self) -> Result<(), MapError> {
         if !self.is_used(map::CLIENTS)? {
             return Ok(());
         }
         let begun = clock::monotonic_seconds()?.saturating_sub(GRACE);
-        let mut owners = foldhash::HashMap::<u32, u32>::default();
+        let mut in_use = foldhash::HashSet::<u32>::default();
         let connections = self.open(Table::Connections)?;
         connections.each(|key: FlowKey, entry: Tracked<Flow>| {
             let clients = [key.source, entry.value.destination].into_iter();
             let clients = clients.filter(|it| is_client_alias(*it) && !is_evictable(&entry.value));
-            owners.extend(clients.map(|alias| (alias, entry.owner)));
+            in_use.extend(clients);
         })?;
         let mut table = self.open(Table::Clients)?;
         for (alias, address) in kept(&table)? {
-            if owners.remove(&alias).is_some() {
+            if in_use.contains(&alias) {
                 continue;
             }
             match table.get::<KeptAlias>(&address)? {
@@ -101,34 +101,6 @@ impl Tables {
                 _ => {}
             }
             table.remove(&alias_key(alias))?;
-        }
-        let recent: HashMap<MapData, u32, Raw> = self.pinned(map::CLIENT_ADDRESSES)?;
-        for (alias, owner) in owners {
-            let Some(address) = found(recent.get(&alias, 0))?.map(Address6::from_bytes) else {
-                continue;
-            };
-            if is_alias_key(&address) || table.get::<Raw>(&address)?.is_some() {
-                continue;
-            }
-            let kept = KeptAlias {
-                alias,
-                used: begun,
-                rest: 0,
-            };
-            for (key, value) in [
-                (alias_key(alias), address.to_bytes()),
-                (address, kept.to_bytes()),
-            ] {
-                let expires = NEVER;
-                table.insert(
-                    &key,
-                    &Tracked {
-                        value,
-                        expires,
-                        owner,
-                    },
-                )?;
-            }
         }
         Ok(())
     }

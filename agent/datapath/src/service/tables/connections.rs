@@ -1,50 +1,16 @@
 //! The records of connections that are translated per packet; see [`pintle_ebpf_abi::conntrack`].
 
 use aya::maps::{Array, MapData, MapError};
-use pintle_ebpf_abi::conntrack::{self, CURRENT, EVICTABLE, EVICTIONS, QUEUE_PARTS};
-use pintle_ebpf_abi::table::{Table, Tracked, UNOWNED};
-use pintle_ebpf_abi::{ESTABLISHED, Flow, FlowKey, ROUTE_FLAGS};
+use pintle_ebpf_abi::conntrack::{self, EVICTABLE, EVICTIONS, QUEUE_PARTS};
+use pintle_ebpf_abi::table::{Table, Tracked};
+use pintle_ebpf_abi::{Flow, FlowKey};
 
-use super::{Opened, Tables, found};
+use super::Tables;
 use crate::sys::clock;
 
 /// Whether the entry waits in an eviction queue, and so counts towards no share.
-pub(super) fn is_evictable(flow: &Flow) -> bool {
-    flow.flags & (CURRENT | EVICTABLE) == CURRENT | EVICTABLE
-}
-
-impl Opened {
-    /// Adds both directions of an established connection whose sequence numbers are unknown.
-    pub(crate) fn insert_connection(
-        &mut self,
-        key: FlowKey,
-        flow: Flow,
-        timeout: u32,
-    ) -> Result<(), MapError> {
-        let flags = flow.flags & ROUTE_FLAGS | ESTABLISHED;
-        let reply = Flow {
-            source: key.destination,
-            destination: key.source,
-            source_port: key.destination_port,
-            destination_port: key.source_port,
-            flags,
-        };
-        let (expires, owner) = (clock::monotonic_seconds()?.saturating_add(timeout), UNOWNED);
-        let both = [
-            (flow.reverse(key.protocol), reply),
-            (key, Flow { flags, ..flow }),
-        ];
-        both.into_iter().try_for_each(|(key, value)| {
-            self.insert(
-                &key,
-                &Tracked {
-                    value,
-                    expires,
-                    owner,
-                },
-            )
-        })
-    }
+pub(crate) fn is_evictable(flow: &Flow) -> bool {
+    flow.flags & EVICTABLE != 0
 }
 
 impl Tables {
@@ -55,8 +21,7 @@ impl Tables {
             conntrack::PART_SIZE,
             &(self.layout(EVICTIONS)?.capacity / QUEUE_PARTS),
             0,
-        )?;
-        settings.set(conntrack::HAS_LEGACY, &u32::from(self.has_legacy()?), 0)
+        )
     }
 
     /// The entries that a table's map holds beyond its capacity, for evictable records.
@@ -67,18 +32,11 @@ impl Tables {
         Ok(self.layout(EVICTIONS)?.capacity.saturating_mul(2))
     }
 
-    /// Visits each direction of every connection, some twice. [`Flow::goes_on`] tells which are established.
+    /// Visits each direction of every connection, some twice.
     pub(crate) fn each_flow(&self, mut visit: impl FnMut(FlowKey, Flow)) -> Result<(), MapError> {
-        self.recent()?.each(&mut visit)?;
-        // `pintle net` may read a data path of 0.3.0.
-        let Some(table) = found(self.open(Table::Connections))? else {
-            return Ok(());
-        };
+        let table = self.open(Table::Connections)?;
         let now = clock::monotonic_seconds()?;
-        table.each(|key, mut entry: Tracked<Flow>| {
-            if is_evictable(&entry.value) {
-                entry.value.flags &= !ESTABLISHED;
-            }
+        table.each(|key, entry: Tracked<Flow>| {
             if entry.expires >= now {
                 visit(key, entry.value);
             }
@@ -87,15 +45,13 @@ impl Tables {
 
     /// Removes these directions of connections, unless a new connection has taken their place.
     pub(crate) fn remove_flows(&self, flows: &[(FlowKey, Flow)]) -> Result<(), MapError> {
-        let mut recent = self.recent()?;
         self.change(Table::Connections, |table| {
-            flows.iter().try_for_each(|(key, flow)| {
-                recent.remove(key, flow)?;
-                match table.get::<Flow>(key)? {
+            flows
+                .iter()
+                .try_for_each(|(key, flow)| match table.get::<Flow>(key)? {
                     Some(now) if now.value.reverse(0) == flow.reverse(0) => table.remove(key),
                     _ => Ok(()),
-                }
-            })
+                })
         })
     }
 

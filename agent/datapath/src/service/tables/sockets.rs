@@ -25,10 +25,7 @@ fn backend(entry: &SocketEntry) -> Backend {
 
 impl Tables {
     fn each_socket(&self, mut visit: impl FnMut(UdpFlowKey, Raw)) -> Result<(), MapError> {
-        // `pintle net` may read a data path of 0.3.0.
-        let Some(table) = found(self.open(Table::Sockets))? else {
-            return Ok(());
-        };
+        let table = self.open(Table::Sockets)?;
         table.each(|key, entry: Tracked<Raw>| visit(key, entry.value))
     }
 

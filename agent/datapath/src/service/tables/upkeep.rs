@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use aya::maps::{HashMap, MapData, MapError};
 use parking_lot::Mutex;
 use pintle_ebpf_abi::table::{self, Counter, Room, Table};
-use pintle_ebpf_abi::{Entry, Flow, FlowKey, map};
+use pintle_ebpf_abi::{Entry, Flow, map};
 use pintle_util::sort::CollectTree as _;
 
 use super::connections::is_evictable;
@@ -57,12 +57,6 @@ impl Tables {
                 slots.set(spec.table.current(), &map, 0)?;
             }
             self.set_room(spec.table, limit, false)?;
-            // The map of 0.4.0 has no reserve, so it may be too small before the first packet.
-            if self.reserve(spec.table)? > 0
-                && self.capacity(spec.table)? / 2 <= self.usage(spec)?.of(Counter::Total)
-            {
-                self.resize(spec)?;
-            }
         }
         self.configure_conntrack()
     }
@@ -176,15 +170,11 @@ impl Tables {
         })?;
         let after = self.counts(table)?;
         let scanned = Instant::now();
-        let has_legacy = table == Table::Connections && self.has_legacy()?;
-        let mut legacy = has_legacy.then(|| self.recent()).transpose()?;
         for key in expired {
             // A packet may have renewed it since.
-            if let Some(entry) = opened.get::<Flow>(&key)?.filter(|it| it.expires < now) {
+            let entry = opened.get::<Raw>(&key)?;
+            if entry.is_some_and(|entry| entry.expires < now) {
                 opened.remove(&key)?;
-                if let Some(legacy) = &mut legacy {
-                    legacy.remove(&FlowKey::from_bytes(key), &entry.value)?;
-                }
             }
         }
         let removals = scanned.elapsed();

@@ -386,13 +386,33 @@ impl Programs {
     }
 }
 
-/// Gives the flow an established record.
+/// Gives the flow an established record whose sequence numbers are unknown.
 fn track(data_path: &DataPath, key: FlowKey, flow: Flow) {
+    use pintle_ebpf_abi::conntrack::CURRENT;
+    use pintle_ebpf_abi::table::{Table, Tracked, UNOWNED};
+
+    let flags = flow.flags | CURRENT | pintle_ebpf_abi::ESTABLISHED;
+    let reply = Flow {
+        source: key.destination,
+        destination: key.source,
+        source_port: key.destination_port,
+        destination_port: key.source_port,
+        flags,
+    };
+    let directions = [
+        (flow.reverse(key.protocol), reply),
+        (key, Flow { flags, ..flow }),
+    ];
     let tables = Tables::at(&data_path.inner.bpffs_dir);
-    let mut table = tables
-        .open(pintle_ebpf_abi::table::Table::Connections)
-        .unwrap();
-    table.insert_connection(key, flow, 3_600).unwrap();
+    let mut table = tables.open(Table::Connections).unwrap();
+    for (key, value) in directions {
+        let entry = Tracked {
+            value,
+            expires: crate::sys::clock::monotonic_seconds().unwrap() + 3_600,
+            owner: UNOWNED,
+        };
+        table.insert(&key, &entry).unwrap();
+    }
 }
 
 fn serve_external(programs: &Programs) {

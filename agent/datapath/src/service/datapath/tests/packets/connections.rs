@@ -1,12 +1,12 @@
-//! The life of connections: phases, expiry, growth, shares, ports, and adoption.
+//! The life of connections: phases, expiry, growth, shares and ports.
 
 mod reuse;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use pintle_ebpf_abi::conntrack::{CONNTRACK, CURRENT, FIN, HAS_LEGACY, PART_SIZE, PSH, RST};
+use pintle_ebpf_abi::TCP_TIMEOUT;
+use pintle_ebpf_abi::conntrack::{CONNTRACK, CURRENT, FIN, PART_SIZE, PSH, RST};
 use pintle_ebpf_abi::table::{Counter, OWNER_SHIFT, Table as Kind, Tracked, owner};
-use pintle_ebpf_abi::{ESTABLISHED, LAST, OPENING, ROUTE_FLAGS, SEEN, TCP_TIMEOUT};
 
 use super::*;
 use crate::observe::crowding;
@@ -378,86 +378,16 @@ fn a_backend_has_sixty_thousand_ports_and_expired_ones_are_reused_without_the_ag
     });
 }
 
+/// The programs of 0.6.0 take over the records after a rollback, and reset the state of one without the flag.
 #[test]
-fn connections_of_earlier_releases_are_adopted() {
-    with_service("connections-releases", |programs| {
-        let [old, closed, new] = [1, 2, 3].map(|it| Client::new(programs, it));
-        let write = |client: Client<'_>, port: u16, [request, reply]: [u32; 2]| {
-            let key = client.key();
-            let flow = Flow {
-                source: wire(NODE),
-                destination: wire(BACKEND),
-                source_port: port.to_be(),
-                destination_port: BACKEND_PORT.to_be(),
-                flags: THROUGH | request,
-            };
-            let back = Flow {
-                source: key.destination,
-                destination: key.source,
-                source_port: key.destination_port,
-                destination_port: key.source_port,
-                flags: THROUGH | reply,
-            };
-            let mut flows: TypedMap<FlowKey, Flow> = pinned(programs, map::FLOWS);
-            for (key, flow) in [(key, flow), (flow.reverse(key.protocol), back)] {
-                flows.insert(&key.to_bytes(), &flow.to_bytes(), 0).unwrap();
-            }
-        };
-        write(old, 1_026, [0, OPENING | 1 << LAST]);
-        write(closed, 1_027, [0, 1 << LAST]);
-        let port = new.connect().unwrap();
-        let tables = tables(programs);
-        tables.adopt().unwrap();
-        tables.sweep(Kind::Connections).unwrap();
-        assert_eq!((used(programs), closed.entry()), (4, None));
-        evict(programs);
-        assert!(old.talks(1_026) && new.talks(port));
-
-        // An adopted connection needs its LRU entries no longer.
-        let flows: TypedMap<FlowKey, Flow> = pinned(programs, map::FLOWS);
-        assert_eq!(flows.keys().count(), 4);
-        tables.clear_legacy().unwrap();
-        assert_eq!(flows.keys().count(), 0);
-        assert!(old.talks(1_026));
-
-        // A handshake of 0.4.0 goes on, and its LRU entries end with its record.
-        configure(programs, HAS_LEGACY, 1);
-        let ticks = (u64::from(monotonic_seconds().unwrap()) - 1) * 1_000_000_000
-            / (1 << pintle_ebpf_abi::TICK);
-        let opening = Client::new(programs, 4);
-        write(
-            opening,
-            1_025,
-            [OPENING | u32::try_from(ticks % (1 << 24)).unwrap() << LAST; 2],
-        );
-        assert!(opening.receives(1_025, SYN | ACK) && opening.talks(1_025));
-        assert!(opening.seconds_left() >= TCP_TIMEOUT);
-        expire(programs);
-        assert!(!opening.talks(1_025) && !opening.talks(1_025));
-    });
-}
-
-/// Release 0.4.0 keeps the time of the last renewal where this one has its state and a sequence number.
-#[test]
-fn records_of_the_fourth_release_are_adopted_in_place() {
-    with_service("connections-in-place", |programs| {
+fn records_have_the_flag_that_the_last_release_requires() {
+    with_service("connections-flag", |programs| {
         let client = Client::new(programs, 1);
         let port = client.connect().unwrap();
-        let tables = tables(programs);
-        let mut table = tables.open(Kind::Connections).unwrap();
-        let back = client.entry().unwrap().value.reverse(TCP.into());
-        for key in [client.key(), back] {
-            let mut entry: Tracked<Flow> = table.get(&key).unwrap().unwrap();
-            let route = entry.value.flags & ROUTE_FLAGS;
-            entry.value.flags = route | ESTABLISHED | SEEN | 0x1_2345 << LAST;
-            table.remove(&key).unwrap();
-            table.insert(&key, &entry).unwrap();
-        }
-        tables.sweep(Kind::Connections).unwrap();
-        evict(programs);
-        assert_eq!(client.entry().unwrap().value.flags & CURRENT, 0);
         assert!(client.talks(port));
-        assert_eq!(client.entry().unwrap().value.flags & CURRENT, CURRENT);
-        assert!(client.seconds_left() >= TCP_TIMEOUT);
+        let mut flags = Vec::new();
+        let visited = tables(programs).each_flow(|_, flow| flags.push(flow.flags & CURRENT));
+        visited.unwrap();
+        assert_eq!(flags, [CURRENT; 2]);
     });
 }

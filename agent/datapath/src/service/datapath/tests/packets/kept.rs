@@ -303,16 +303,6 @@ fn an_ipv6_client_keeps_its_alias_while_it_has_a_connection() {
         assert!(sends(ACK));
         backdate();
         assert_eq!(sweep(programs, Kind::Clients), 2);
-
-        // After an upgrade from 0.3.0, only the LRU maps have the alias.
-        let mut table = tables.open(Kind::Clients).unwrap();
-        let mut keys = Vec::new();
-        table
-            .each::<[u8; 16], [u8; 16]>(|key, _| keys.push(key))
-            .unwrap();
-        keys.iter().try_for_each(|key| table.remove(key)).unwrap();
-        assert!(receives(ACK) && sends(ACK));
-        assert_eq!(sweep(programs, Kind::Clients), 2);
         flood(programs);
         backdate();
         assert_eq!(sweep(programs, Kind::Clients), 2);
