@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, DeleteParams, ListParams, Patch};
 use pintle_datastore::Datastore;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::{self, Action, Harm, Location, State, Subject, assess};
 use pintle_kube_types::placement::RETIRING;
 use pintle_kube_types::volume_move::{Move, Phase};
@@ -48,11 +49,6 @@ fn has_role_label(node: &Node) -> bool {
         .labels
         .iter()
         .any(|it| it.contains_key(ROLE_LABEL))
-}
-
-fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
-    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
 }
 
 fn internal_ips(node: &Node) -> impl Iterator<Item = &str> {
@@ -178,7 +174,7 @@ impl Machines {
         let found = nodes.iter().find(|it| name(it) == node);
         let mut plan = MachinePlan {
             exists: found.is_some(),
-            is_ready: found.is_some_and(is_ready),
+            is_ready: found.is_some_and(Node::is_ready),
             has_role_label: found.is_some_and(has_role_label),
             node_ip: found
                 .and_then(|it| internal_ips(it).next())

@@ -14,8 +14,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use pintle_api::stream::NodeProxy;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::{self, Spec};
-use pintle_kube_types::reachability::{CONDITION, Report, condition_status, is_unreachable};
+use pintle_kube_types::reachability::{CONDITION, Report, is_unreachable};
 use pintle_proto::node::MetricsTarget;
 use pintle_proto::node::open_stream::Target;
 use pintle_util::sort::CollectTree as _;
@@ -51,7 +52,7 @@ fn name(node: &Node) -> &str {
 
 /// The report of any other node may be out of date.
 fn is_witness(node: &Node) -> bool {
-    condition_status(node, "Ready") == Some("True") && !is_unreachable(node)
+    node.is_ready() && !is_unreachable(node)
 }
 
 impl Evidence {
@@ -148,7 +149,7 @@ pub(crate) async fn run(client: Client, agents: &dyn NodeProxy, own: String) {
             if witnesses.is_some() {
                 let has_session = *sessions.entry(name(&node).to_owned()).or_default();
                 if checking.insert(name(&node).to_owned()) {
-                    let is_overdue = condition_status(&node, "Ready") == Some("Unknown");
+                    let is_overdue = node.is_disconnected();
                     let delay = has_session.map(|_| RECHECK[usize::from(is_overdue)]);
                     checks.push(check(agents, name(&node).to_owned(), delay));
                 }

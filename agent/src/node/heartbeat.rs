@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::node_session::BEHIND_CONDITION;
 use pintle_progress::Stalled;
 use pintle_util::backoff::Backoff;
@@ -214,7 +215,7 @@ impl Heartbeat {
     /// control plane has assigned to it.
     async fn finish_restart(&self) {
         let stored = self.state.node().and_then(|node| node.status.clone());
-        if stored.is_some_and(|status| is_true(&status, "Ready")) {
+        if stored.is_some_and(|status| status.has_condition("Ready")) {
             let mut health = self.health.watch();
             let ready = health.wait_for(|it| it.problems().is_empty());
             let mut fewest = usize::MAX;
@@ -315,11 +316,11 @@ impl Heartbeat {
         let node = object::node(&self.config.facts, status.clone());
         let registered = self.control_plane.register_node(&node).await;
         if matches!(registered, Err(RequestError::Refused { code: 503, .. }))
-            && is_true(&status, "Ready")
+            && status.has_condition("Ready")
             && let Some(stored) = self.state.node().and_then(|node| node.status.clone())
         {
             // A start must complete on a full disk, where the Node stays as it was.
-            self.health.announce(is_true(&stored, "Ready"));
+            self.health.announce(stored.has_condition("Ready"));
         }
         registered?;
         self.health.set(Subsystem::Registration, State::Ok);
@@ -372,7 +373,10 @@ impl Heartbeat {
         let is_stale = self.state.node().is_some_and(|node| {
             // A write of the previous agent process, or via a server that was paused, can land after a newer one.
             let differs = |type_| {
-                node.status.as_ref().is_some_and(|it| is_true(it, type_)) != is_true(&status, type_)
+                node.status
+                    .as_ref()
+                    .is_some_and(|it| it.has_condition(type_))
+                    != status.has_condition(type_)
             };
             differs("Ready")
                 || differs(BEHIND_CONDITION)
@@ -418,11 +422,11 @@ impl Heartbeat {
 
     /// The control plane has this status: Events of what changed, and readiness for all.
     fn accepted(&mut self, status: &NodeStatus) {
-        let ready = is_true(status, "Ready");
+        let ready = status.has_condition("Ready");
         let name = &self.config.facts.name;
         let node = self.state.node();
         let before = self.sent.replace(status.clone());
-        let held = |type_: &str| before.as_ref().map(|status| is_true(status, type_));
+        let held = |type_: &str| before.as_ref().map(|status| status.has_condition(type_));
         for (type_, when_true, when_false) in [
             (
                 "MemoryPressure",
@@ -441,7 +445,7 @@ impl Heartbeat {
             ),
             ("Ready", "NodeReady", "NodeNotReady"),
         ] {
-            let now = is_true(status, type_);
+            let now = status.has_condition(type_);
             // A node that starts says what it has, but not that it is not ready yet.
             if held(type_) == Some(now) || (held(type_).is_none() && type_ == "Ready" && !now) {
                 continue;
@@ -475,14 +479,6 @@ impl Heartbeat {
         images.order_by_key(|image| std::cmp::Reverse(image.size_bytes));
         images
     }
-}
-
-fn is_true(status: &NodeStatus, type_: &str) -> bool {
-    status
-        .conditions
-        .iter()
-        .flatten()
-        .any(|condition| condition.type_ == type_ && condition.status == "True")
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::LOCAL_DISK;
 use pintle_kube_types::{nat, node_features};
 use pintle_util::sort::CollectTree as _;
@@ -388,11 +389,7 @@ pub fn has_stale_allocatable(node: &Node, reported: &NodeStatus) -> bool {
 
 /// Whether somebody else wrote that nothing is known of the node.
 pub fn is_thought_lost(status: &NodeStatus) -> bool {
-    status
-        .conditions
-        .iter()
-        .flatten()
-        .any(|condition| condition.type_ == "Ready" && condition.status == "Unknown")
+    status.condition_status("Ready") == "Unknown"
 }
 
 /// Whether two statuses say the same but for their heartbeat times.

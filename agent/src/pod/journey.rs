@@ -10,6 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
+use pintle_kube_types::access::prelude::*;
 use pintle_metrics::node::{POD_START, POD_WORKER};
 use pintle_view::pod::key;
 use serde::Serialize;
@@ -224,8 +225,7 @@ impl Journey {
     pub(crate) fn status(&self, status: &PodStatus, now: Timestamp) {
         self.record(|timeline| {
             timeline.observe(status, now);
-            let mut conditions = status.conditions.iter().flatten();
-            if conditions.any(|it| it.type_ == "Ready" && it.status == "True") {
+            if status.is_ready() {
                 timeline.end(Phase::Readiness, "", now);
                 timeline.ready_us = Some(now.as_microsecond());
                 timeline.phases.shrink_to_fit();

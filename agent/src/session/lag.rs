@@ -6,6 +6,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{NodeCondition, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::node_session::BEHIND_CONDITION;
 use pintle_reason as reason;
 use pintle_util::{duration, text};
@@ -39,8 +40,7 @@ pub(crate) fn condition(
     before: Option<&NodeStatus>,
     now: Timestamp,
 ) -> Option<NodeCondition> {
-    let known = before.and_then(|it| it.conditions.as_ref());
-    let known = known.and_then(|all| all.iter().find(|it| it.type_ == BEHIND_CONDITION));
+    let known = before.and_then(|status| status.condition(BEHIND_CONDITION));
     let (status, reason, message) = if let Some(lag) = lag {
         ("True", "SlowTransfer", lag.to_string())
     } else {

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::qos::QosClass;
 use pintle_kube_types::resize;
 use pintle_reason::{PULL_BACKOFF, REJECTED};
@@ -410,10 +411,10 @@ fn conditions(
 ) -> Vec<PodCondition> {
     let facts = machine.facts();
     // The kubelet creates a sandbox after the volumes. A new agent checks those again, which changes nothing.
-    let mut before = facts.conditions.iter();
+
     let has_volumes = facts.volumes == Step::Ready
         || facts.containers.iter().any(ContainerFacts::has_run)
-        || before.any(|it| it.type_ == "PodReadyToStartContainers" && it.status == "True");
+        || facts.conditions.has_condition("PodReadyToStartContainers");
     let connected = facts.sandbox.step == Step::Ready
         && !facts.ips.is_empty()
         && has_volumes
@@ -429,13 +430,7 @@ fn conditions(
     list.push(ready(machine, &containers_ready));
     list.push(containers_ready);
     list.extend(all_containers_restarting(machine, phase));
-    let scheduled = machine
-        .pod()
-        .status
-        .iter()
-        .flat_map(|status| status.conditions.iter().flatten())
-        .find(|condition| condition.type_ == "PodScheduled")
-        .cloned();
+    let scheduled = machine.pod().condition("PodScheduled").cloned();
     list.push(scheduled.unwrap_or_else(|| condition("PodScheduled", true, None, None)));
     if let Some(message) = facts.disruption.clone().filter(|_| facts.terminal) {
         let reason = Some("TerminationByKubelet");
@@ -520,8 +515,7 @@ fn initialized(machine: &Machine, phase: &str) -> PodCondition {
         .containers()
         .any(|(_, container)| container.role == Role::Main && container.has_run());
     // It never reverts (`GeneratePodInitializedCondition`).
-    let mut before = machine.facts().conditions.iter();
-    let held = before.any(|it| it.type_ == "Initialized" && it.status == "True");
+    let held = machine.facts().conditions.has_condition("Initialized");
     if incomplete.is_empty() || held || main_has_run || phase == "Succeeded" {
         let reason = (phase == "Succeeded").then_some("PodCompleted");
         return condition("Initialized", true, reason, None);

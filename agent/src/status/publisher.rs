@@ -11,6 +11,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::PodStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
+use pintle_kube_types::access::prelude::*;
 use pintle_view::{ClusterState, ControlPlane, RequestError};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -74,14 +75,6 @@ impl Entry {
     }
 }
 
-fn is_ready(status: &PodStatus) -> bool {
-    status
-        .conditions
-        .iter()
-        .flatten()
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
-
 fn mark_not_ready(status: &mut PodStatus, since: &Time) {
     let conditions = status.conditions.iter_mut().flatten();
     for ready in conditions.filter(|it| it.type_ == "Ready" && it.status == "True") {
@@ -140,7 +133,7 @@ impl StatusPublisher {
         let mut entries = self.0.entries.lock();
         let since = self.0.withdrawn_at.get_or_init(|| now);
         let mut uids = Vec::new();
-        for (uid, entry) in entries.iter_mut().filter(|(_, it)| is_ready(&it.latest)) {
+        for (uid, entry) in entries.iter_mut().filter(|(_, it)| it.latest.is_ready()) {
             mark_not_ready(Arc::make_mut(&mut entry.latest), since);
             uids.push(uid.clone());
         }
@@ -205,7 +198,7 @@ impl StatusPublisher {
         let Some(entry) = entries.get_mut(uid) else {
             return;
         };
-        let is_outdated = is_ready(&entry.latest) && !is_ready(stored);
+        let is_outdated = entry.latest.is_ready() && !stored.is_ready();
         if entry.gone || entry.is_pending() || !is_outdated {
             return;
         }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec};
 use parking_lot::RwLock;
 use pintle_client::InformerEvent;
+use pintle_kube_types::access::prelude::*;
 use pintle_metrics::server::API_SERVICE_OUTAGES;
 use pintle_supervisor::Supervisor;
 use pintle_util::percent::percent_decode;
@@ -116,9 +117,7 @@ impl Aggregator {
             self.changed(true);
         }
         if let Some(backend) = self.backend(name) {
-            let status = service.status.iter();
-            let mut conditions = status.flat_map(|status| status.conditions.iter().flatten());
-            backend.set_reported(conditions.any(|it| it.type_ == AVAILABLE && it.status == "True"));
+            backend.set_reported(service.has_condition(AVAILABLE));
         }
     }
 

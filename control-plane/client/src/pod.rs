@@ -265,17 +265,10 @@ impl PodView {
         Pod::from_json(&self.json())
     }
 
-    /// The condition of this type.
-    pub fn condition(&self, type_: &str) -> Option<&ConditionView> {
-        let conditions = self.status.as_ref()?.conditions.as_deref()?;
-        conditions.iter().find(|it| it.type_ == type_)
-    }
-
     /// Whether the scheduler has preempted the pod.
     pub fn is_preempted(&self) -> bool {
-        self.condition("DisruptionTarget").is_some_and(|it| {
-            it.status == "True" && it.reason.as_deref() == Some("PreemptionByScheduler")
-        })
+        let disruption = self.true_condition("DisruptionTarget");
+        disruption.is_some_and(|condition| condition.reason() == "PreemptionByScheduler")
     }
 }
 

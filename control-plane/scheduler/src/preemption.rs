@@ -254,9 +254,7 @@ fn search(
 }
 
 fn was_preempted(pod: &PodInfo) -> bool {
-    let conditions = (pod.pod.status.iter()).flat_map(|it| it.conditions.iter().flatten());
-    let mut targets = conditions.filter(|it| it.type_ == "DisruptionTarget" && it.status == "True");
-    pod.is_terminating() && targets.any(|it| it.reason.as_deref() == Some(REASON))
+    pod.is_terminating() && pod.pod.is_preempted()
 }
 
 /// Why the pod may not preempt now.

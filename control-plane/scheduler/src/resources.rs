@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::api::resource;
 use pintle_client::PodView;
 use pintle_client::pod::{ContainerStatusView, ContainerView, StatusView};
 use pintle_kube_types::Quantity;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::resource_list::{Amount, peak};
 use pintle_util::sort::CollectTree as _;
 
@@ -127,9 +128,8 @@ fn requested(resources: Option<&ResourceRequirements>) -> Option<&Quantities> {
 }
 
 fn resize_is_infeasible(status: &StatusView) -> bool {
-    status.conditions.iter().flatten().any(|condition| {
-        condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
-    })
+    let pending = status.conditions.or_zero().condition("PodResizePending");
+    pending.is_some_and(|condition| condition.reason() == "Infeasible")
 }
 
 /// During a resize a container holds the largest of its desired, allocated and actual requests. An

@@ -40,6 +40,7 @@ use pintle_api::auth::graph::Graph;
 use pintle_client::{
     Cached, Client, DynamicObject, Informer, InformerEvent, Kind, PodView, View, object_key,
 };
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::cluster_policy::{self, Addresses};
@@ -577,7 +578,7 @@ fn peer(node: &Node, labels: &BTreeSet<String>) -> Option<Bytes> {
     }
     let report = NodeFrontends::of(node).encode();
     let key = wireguard::PublicKey::of(node);
-    if (report.is_some() || key.is_some()) && wireguard::is_disconnected(node) {
+    if (report.is_some() || key.is_some()) && node.is_disconnected() {
         object["status"]["conditions"] =
             serde_json::json!([{"type": "Ready", "status": "Unknown"}]);
     }
@@ -640,7 +641,7 @@ mod tests {
         });
         let posted = peer(&serde_json::from_value(node).unwrap(), &BTreeSet::new());
         let posted: Node = serde_json::from_slice(&posted.unwrap()).unwrap();
-        assert!(wireguard::is_disconnected(&posted));
+        assert!(posted.is_disconnected());
         let annotations = posted.metadata.annotations.unwrap();
         assert_eq!(annotations[node_frontends::ANNOTATION], "10.1.0.2");
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::node_session::BEHIND_CONDITION;
 use pintle_proto::admin::{Check, Health};
 use pintle_util::duration;
@@ -35,11 +36,9 @@ pub(super) fn admission(admission: &Admission) -> Option<Check> {
 
 /// The report of a node that has become unreachable since is out of date.
 fn lag(node: &Node) -> Option<String> {
-    let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    let find = |type_: &str, status: &str| {
-        (conditions.iter()).find(|it| it.type_ == type_ && it.status == status)
-    };
-    let behind = find(BEHIND_CONDITION, "True").filter(|_| find("Ready", "Unknown").is_none())?;
+    let behind = node
+        .true_condition(BEHIND_CONDITION)
+        .filter(|_| !node.is_disconnected())?;
     let (name, message) = (node.metadata.name.as_ref()?, behind.message.as_ref()?);
     Some(format!("{name} is {message}"))
 }

@@ -15,6 +15,7 @@ use pintle_api::storage::key;
 use pintle_api::stream::NodeProxy;
 use pintle_client::{Client, EventRecorder, InformerEvent};
 use pintle_datastore::Datastore;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::{Action, Impact};
 use pintle_kube_types::node_session::CONTESTED_QUERY;
 use pintle_proto::node::open_stream::Target;
@@ -196,7 +197,7 @@ impl Holders {
             result => Some(result.map_err(unavailable)?),
         };
         // A known duplicate must not slip in while the holder restarts or fails over.
-        let must_wait = hello.standby && !node.as_ref().is_some_and(is_unreachable);
+        let must_wait = hello.standby && !node.as_ref().is_some_and(Node::is_disconnected);
         let is_copy = hello.standby
             || last
                 .zip(offered)
@@ -310,15 +311,6 @@ async fn responds(nodes: &dyn NodeProxy, node: &str) -> bool {
         query: CONTESTED_QUERY.to_owned(),
     });
     nodes.open(node, page).await.is_ok()
-}
-
-/// Whether the node controller has stopped receiving the node's heartbeats.
-fn is_unreachable(node: &Node) -> bool {
-    let mut conditions = node
-        .status
-        .iter()
-        .flat_map(|it| it.conditions.iter().flatten());
-    conditions.any(|it| it.type_ == "Ready" && it.status == "Unknown")
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_api::auth::authenticate::PeerCertificate;
 use pintle_client::{Client, PodView};
 use pintle_datastore::Datastore;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::DISK_ID;
 use pintle_kube_types::storage::annotation;
 use pintle_pki::clock;
@@ -150,10 +151,10 @@ impl Directory {
     fn state(&self, node: &str) -> Option<NodeState> {
         let node = self.board.informers().nodes.get(node)?;
         let status = node.status.as_ref();
-        let mut conditions = status.iter().flat_map(|it| it.conditions.iter().flatten());
+
         let info = status.and_then(|it| it.node_info.as_ref());
         Some(NodeState {
-            is_ready: conditions.any(|it| it.type_ == "Ready" && it.status == "True"),
+            is_ready: node.is_ready(),
             architecture: info.map_or_default(|it| it.architecture.clone()),
         })
     }

@@ -1,6 +1,8 @@
 //! The progress of a CA rotation, and the machines that hold it up.
 
 use pintle_api::storage::value::Encoded;
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::lookup::items;
 use pintle_pki::rotation::Phase;
 use pintle_proto::admin::{CaPending, CaResponse, CaStep, Check, Health};
 use pintle_session::version_skew;
@@ -113,11 +115,8 @@ impl Ca {
                 "its release is refused; until it runs the servers' release, its kubeletPort accepts the revoked certificates",
             );
         }
-        let mut conditions = node["status"]["conditions"]
-            .as_array()
-            .into_iter()
-            .flatten();
-        let is_online = conditions.any(|it| it["type"] == "Ready" && it["status"] != "Unknown");
+        let readiness = items(&node["status"]["conditions"]).condition_status("Ready");
+        let is_online = matches!(readiness, "True" | "False");
         (!is_online)
             .then_some("offline; it renews when it returns, so delete the Node only if it is gone")
     }

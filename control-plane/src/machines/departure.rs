@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_client::Patch;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::{self, Action, Harm, Subject, Volume, assess};
 use pintle_proto::node::departure_server::Departure;
 use pintle_proto::node::{ClusterSettings, DepartingMember, DepartureRequest, DepartureResponse};
@@ -17,7 +18,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::{Machines, has_role_label, internal_ips, is_ready, members, name, store_unavailable};
+use super::{Machines, has_role_label, internal_ips, members, name, store_unavailable};
 use crate::api_servers;
 use crate::members::{Members, RemoveError};
 
@@ -82,7 +83,7 @@ impl Departures {
         let mut lines = Vec::new();
         for volume in self.machines.volumes().await?.iter().map(Volume::of) {
             if let Some(node) = volume.node().filter(|_| moved.contains(&volume.name))
-                && !nodes.iter().any(|it| name(it) == node && is_ready(it))
+                && !nodes.iter().any(|it| name(it) == node && it.is_ready())
             {
                 lines.push(format!(
                     "destroys what may be the last copy of {volume}, whose node {node} is not Ready"

@@ -12,6 +12,7 @@ use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use crate::ANNOUNCED_BY;
+use crate::access::prelude::*;
 use crate::cidr::IpNet;
 
 /// Annotation of a Node: its [`Report`], as `IP/PREFIX` and `IP=TERM` separated by commas.
@@ -115,7 +116,7 @@ impl Announcer {
             };
         };
         // A node that has failed cannot withdraw its report.
-        let ready = reports.iter().filter(|(node, _)| is_ready(node));
+        let ready = reports.iter().filter(|(node, _)| node.is_ready());
         let holders = ready.filter_map(|(node, report)| {
             Some((report.held.get(first)?, node.metadata.name.clone()?))
         });
@@ -130,15 +131,6 @@ impl Announcer {
         let elected = (!list.is_empty()).then(|| format!("{}@{holder}", list.join(",")));
         json!({ANNOUNCED_BY: self.node, ELECTED: elected})
     }
-}
-
-/// Whether the node's condition Ready is true.
-pub fn is_ready(node: &Node) -> bool {
-    let mut conditions = node
-        .status
-        .iter()
-        .flat_map(|it| it.conditions.iter().flatten());
-    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
 }
 
 #[cfg(test)]

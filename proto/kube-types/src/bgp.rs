@@ -9,7 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::announce::{EXCLUDED, is_ready};
+use crate::access::prelude::*;
+use crate::announce::EXCLUDED;
 use crate::cidr::IpNet;
 use crate::cluster_config::{self, GROUP, VERSION};
 use crate::{GroupVersionResource, selector};
@@ -173,7 +174,7 @@ fn report(node: &Node) -> Option<&str> {
 
 /// The state of a node's session with a neighbor, as far as the API knows it.
 pub fn session_state(node: &Node, neighbor: &str) -> SessionState {
-    if !is_ready(node) {
+    if !node.is_ready() {
         return SessionState::Down("the node is not Ready".to_owned());
     }
     let states: Value = serde_json::from_str(report(node).unwrap_or_default()).unwrap_or_default();
@@ -204,8 +205,8 @@ pub fn is_cordoned(node: &Node) -> bool {
 /// Whether an update of a Node may affect BGP.
 pub fn is_affected(old: &Node, new: &Node) -> bool {
     old.metadata.labels != new.metadata.labels
-        || (report(old), is_ready(old), is_cordoned(old))
-            != (report(new), is_ready(new), is_cordoned(new))
+        || (report(old), old.is_ready(), is_cordoned(old))
+            != (report(new), new.is_ready(), is_cordoned(new))
 }
 
 /// A BGP community.

@@ -6,17 +6,13 @@ use std::ops::Range;
 use k8s_openapi::api::batch::v1::{JobCondition, JobSpec, JobStatus};
 use pintle_util::sort::Order as _;
 
-/// The condition of a type, if it is true.
-pub fn condition<'a>(status: &'a JobStatus, type_: &str) -> Option<&'a JobCondition> {
-    let conditions = status.conditions.as_ref()?;
-    conditions
-        .iter()
-        .find(|condition| condition.type_ == type_ && condition.status == "True")
-}
+use crate::access::prelude::*;
 
 /// The `Complete` or `Failed` condition of a finished Job.
 pub fn finished(status: &JobStatus) -> Option<&JobCondition> {
-    condition(status, "Complete").or_else(|| condition(status, "Failed"))
+    status
+        .true_condition("Complete")
+        .or_else(|| status.true_condition("Failed"))
 }
 
 /// Whether the Job's pods have completion indexes.

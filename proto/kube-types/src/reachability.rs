@@ -8,6 +8,8 @@ use pintle_util::formats::UNREACHABLE_PEERS;
 use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
+use crate::access::prelude::*;
+
 /// The Node condition that is true while a node has no session and its peers cannot reach it. Its pods' endpoints are
 /// then not ready.
 pub const CONDITION: &str = "Unreachable";
@@ -18,16 +20,9 @@ pub const MAX_REPORTED: usize = 24;
 /// Fits that many of the longest names.
 const MAX_REPORT_BYTES: usize = 8_192;
 
-/// The status of one of a Node's conditions.
-pub fn condition_status<'a>(node: &'a Node, type_: &str) -> Option<&'a str> {
-    let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
-    let condition = conditions.find(|it| it.type_ == type_)?;
-    Some(&condition.status)
-}
-
 /// Whether [`CONDITION`] is true.
 pub fn is_unreachable(node: &Node) -> bool {
-    condition_status(node, CONDITION) == Some("True")
+    node.has_condition(CONDITION)
 }
 
 /// The watched peers that a node cannot reach, and since when by its clock.

@@ -35,11 +35,3 @@ impl fmt::Display for PublicKey {
         f.write_str(&STANDARD.encode(self.0))
     }
 }
-
-/// Whether a node's heartbeats have stopped, so that it would not learn of a new key.
-pub fn is_disconnected(node: &Node) -> bool {
-    let conditions = node.status.iter().flat_map(|it| &it.conditions);
-    conditions
-        .flatten()
-        .any(|it| it.type_ == "Ready" && it.status == "Unknown")
-}

@@ -8,8 +8,9 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use k8s_openapi::api::core::v1::Node;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::nat::CONTESTED;
-use pintle_kube_types::wireguard::{KEY, PublicKey, ROTATE, is_disconnected};
+use pintle_kube_types::wireguard::{KEY, PublicKey, ROTATE};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::error::chain;
 use pintle_util::sort::CollectTree as _;
@@ -167,7 +168,7 @@ impl Encryption {
             keys.rotate()?;
         } else if keys.is_expired(SystemTime::now()) {
             let live = sessions(&net.config.instance_id);
-            let mut stale = peers.iter().filter(|it| is_disconnected(it));
+            let mut stale = peers.iter().filter(|it| it.is_disconnected());
             if let Some(node) =
                 stale.find(|it| PublicKey::of(it).is_some_and(|key| live.contains(&key)))
             {

@@ -1,6 +1,7 @@
 //! The node's part of expanding a volume, and the claim's status while it lasts.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Quantity, storage};
 use pintle_view::{Announcement, Clock, RequestError};
 use serde_json::{Value, json};
@@ -47,10 +48,9 @@ fn reported_bytes(claim: &PersistentVolumeClaim) -> Option<i64> {
 /// Whether the controller has done its part. Resizers before `allocatedResourceStatuses` set only the
 /// condition.
 fn awaits_node(claim: &PersistentVolumeClaim) -> bool {
-    let mut conditions = claim.status.iter().flat_map(|it| &it.conditions).flatten();
     match resize_status(claim) {
         Some(status) => status == "NodeResizePending" || status == IN_PROGRESS,
-        None => conditions.any(|it| it.type_ == "FileSystemResizePending"),
+        None => claim.condition("FileSystemResizePending").is_some(),
     }
 }
 

@@ -11,6 +11,7 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
     APIService, APIServiceCondition, APIServiceSpec,
 };
 use pintle_client::{Client, DeleteParams, ListParams, ObjectEventKind};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{GroupVersionResource, Status};
 use pintle_util::sort::{CollectTree as _, Tree};
 
@@ -168,9 +169,8 @@ impl Aggregator {
             Some(Ok(())) => ("True", ("Passed", "all checks passed")),
             Some(Err(failure)) => ("False", (failure.reason, failure.message.as_str())),
         };
-        let statuses = service.status.iter();
-        let mut stored = statuses.flat_map(|status| status.conditions.iter().flatten());
-        let same_status = stored.find(|it| it.type_ == AVAILABLE && it.status == status);
+        let stored = service.condition(AVAILABLE);
+        let same_status = stored.filter(|condition| condition.status == status);
         if same_status.is_some_and(|it| {
             it.reason.as_deref() == Some(reason) && it.message.as_deref() == Some(message)
         }) {

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::{GroupVersionKind, GroupVersionResource, Object, json};
 use pintle_structural::{Malformed, Structural};
@@ -107,9 +108,7 @@ impl Parsed {
                 tracing::error!(name = entry.object_key(), %error, "failed to decode CustomResourceDefinition");
             })
             .ok()?;
-        let mut conditions = crd.status.conditions.iter().flatten();
-        let is_established =
-            conditions.any(|it| it["type"] == "Established" && it["status"] == "True");
+        let is_established = crd.status.conditions.or_zero().has_condition("Established");
         is_established.then_some(crd)
     }
 

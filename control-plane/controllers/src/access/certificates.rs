@@ -13,6 +13,7 @@ use k8s_openapi::api::certificates::v1::{
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use pintle_client::{Client, DeleteParams, Informer, Patch};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::service_cidr;
 use serde_json::json;
 
@@ -118,11 +119,6 @@ fn is_node_serving(request: &Request) -> bool {
             .any(|group| group == "system:nodes")
 }
 
-fn condition<'a>(request: &'a Request, kind: &str) -> Option<&'a Condition> {
-    let conditions = request.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == kind)
-}
-
 impl Reconcile for Certificates {
     const NAME: &'static str = "certificates";
 
@@ -131,7 +127,7 @@ impl Reconcile for Certificates {
             return Ok(());
         };
         let [approved, denied, failed] =
-            ["Approved", "Denied", "Failed"].map(|kind| condition(&request, kind));
+            ["Approved", "Denied", "Failed"].map(|kind| request.condition(kind));
         let certificate = request
             .status
             .as_ref()

@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, ListParams, Patch, ResourceInfo};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{GroupVersionResource, Status};
 use serde::Deserialize;
 use serde_json::json;
@@ -114,17 +115,8 @@ fn resource_key(migration: &Migration) -> String {
     })
 }
 
-fn is_true(migration: &Migration, type_: &str) -> bool {
-    let mut conditions = migration
-        .status
-        .iter()
-        .flat_map(|status| &status.conditions)
-        .flatten();
-    conditions.any(|condition| condition.type_ == type_ && condition.status == "True")
-}
-
 fn has_ended(migration: &Migration) -> bool {
-    is_true(migration, SUCCEEDED) || is_true(migration, FAILED)
+    migration.has_condition(SUCCEEDED) || migration.has_condition(FAILED)
 }
 
 /// The objects of a resource, and the revision of the list. Those of a CRD have the version that they are stored in.
@@ -177,7 +169,11 @@ impl Migrations {
         let Some(first) = unfinished.iter().min_by_key(|migration| {
             let meta = &migration.metadata;
             let created = meta.creation_timestamp.as_ref().map(|time| time.0);
-            (!is_true(migration, RUNNING), created, objects::name(meta))
+            (
+                !migration.has_condition(RUNNING),
+                created,
+                objects::name(meta),
+            )
         }) else {
             return Ok(None);
         };

@@ -27,6 +27,7 @@ use pintle_fencing::record::{
     is_protected,
 };
 use pintle_fencing::{Millis, reset_bound};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::external::FENCING_PORT;
 use pintle_kube_types::impact::{self, Action, Harm, State, Subject, Volume, assess};
 use serde_json::{Value, json};
@@ -34,7 +35,7 @@ use tokio::net::UdpSocket;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::lifecycle::{LEASES, mark_unknown, ready_status};
+use super::lifecycle::{LEASES, mark_unknown};
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
@@ -463,7 +464,7 @@ impl Reconcile for Fencing {
             return self
                 .inquire(&node, record, reset_bound(timeout), silence)
                 .await;
-        } else if record.is_fenced() && ready_status(&node) == Some("True") {
+        } else if record.is_fenced() && node.is_ready() {
             // Pod GC waits for this, and the grace period may not have ended.
             let mut node = Node::clone(&node);
             mark_unknown(&mut node, self.clock.now());
@@ -491,7 +492,7 @@ fn has_annotations(node: &Node) -> bool {
 fn as_witness(node: &Node) -> Option<Peer> {
     let addresses = node.status.as_ref()?.addresses.iter().flatten();
     let mut internal = addresses.filter(|it| it.type_ == "InternalIP");
-    let is_fit = Report::of(node)?.is_witness && ready_status(node) == Some("True");
+    let is_fit = Report::of(node)?.is_witness && node.is_ready();
     let address = internal.find_map(|it| it.address.parse().ok())?;
     is_fit.then(|| Peer {
         name: objects::name(&node.metadata).to_owned(),

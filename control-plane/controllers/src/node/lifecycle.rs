@@ -21,6 +21,7 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch, PodView};
+use pintle_kube_types::access::prelude::*;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -174,7 +175,7 @@ impl NodeLifecycle {
             && self
                 .nodes
                 .get(node)
-                .is_some_and(|node| ready_status(&node) == Some("Unknown"))
+                .is_some_and(|node| node.is_disconnected())
         {
             self.queue.add(node.to_owned());
         }
@@ -214,12 +215,12 @@ impl NodeLifecycle {
 
     /// How long until the node counts as silent; zero when it does.
     fn patience(&self, node: &Node) -> Duration {
-        let grace = if ready_status(node).is_some() {
+        let grace = if node.condition("Ready").is_some() {
             self.rules.lock().grace
         } else {
             self.rules.lock().startup_grace
         };
-        if ready_status(node).is_some() {
+        if node.condition("Ready").is_some() {
             self.uptime.set_grace(grace);
         }
         let heard = *self
@@ -234,7 +235,7 @@ impl NodeLifecycle {
     async fn silence(&self, node: &Node) -> Result<Node, ReconcileError> {
         let name = objects::name(&node.metadata);
         let mut next = node.clone();
-        let was_ready = ready_status(node) == Some("True");
+        let was_ready = node.is_ready();
         if !mark_unknown(&mut next, self.clock.now()) {
             return Ok(next);
         }
@@ -255,7 +256,7 @@ impl NodeLifecycle {
     fn no_execute(&self, node: &Node) -> Option<&'static str> {
         let name = objects::name(&node.metadata);
         let mut zones = self.zones.lock();
-        let wanted = match ready_status(node) {
+        let wanted = match node.condition("Ready").map(NodeCondition::status) {
             Some("False") => NOT_READY,
             Some("Unknown") => UNREACHABLE,
             _ => {
@@ -311,7 +312,7 @@ impl NodeLifecycle {
     /// Takes the pods of a node that is not ready out of service.
     async fn mark_pods(&self, node: &str) -> Result<(), ReconcileError> {
         for pod in pods::on_node(&self.pods, node) {
-            if !pods::is_ready(&pod) {
+            if !pod.is_ready() {
                 continue;
             }
             let now = Time(self.clock.now());
@@ -339,7 +340,7 @@ impl Reconcile for NodeLifecycle {
             return Ok(());
         };
         let mut left = self.patience(&node);
-        if left.is_zero() && ready_status(&node) != Some("Unknown") {
+        if left.is_zero() && !node.is_disconnected() {
             match self.client.get::<Lease>(Some(LEASES), key).await {
                 Err(status) if status.is_not_found() => {}
                 lease => self.note(&lease?),
@@ -389,7 +390,7 @@ fn membership(node: &Node) -> Member {
                 zone.unwrap_or_default()
             ),
         },
-        ready: ready_status(node) == Some("True"),
+        ready: node.is_ready(),
         counts: label([EXCLUDED, EXCLUDED]).is_none(),
     }
 }
@@ -401,16 +402,6 @@ fn has_no_execute(node: &Node) -> bool {
         .any(|taint| {
             taint.effect == "NoExecute" && matches!(taint.key.as_str(), NOT_READY | UNREACHABLE)
         })
-}
-
-pub(super) fn ready_status(node: &Node) -> Option<&str> {
-    node.status
-        .as_ref()?
-        .conditions
-        .as_ref()?
-        .iter()
-        .find(|condition| condition.type_ == "Ready")
-        .map(|condition| condition.status.as_str())
 }
 
 /// Sets the conditions a node reports itself to Unknown; returns whether anything changed.
@@ -616,7 +607,7 @@ mod tests {
         let now = Timestamp::UNIX_EPOCH;
         let mut silent = node(&[("Ready", "True"), ("DiskPressure", "False")]);
         assert!(mark_unknown(&mut silent, now));
-        assert_eq!(ready_status(&silent), Some("Unknown"));
+        assert!(silent.is_disconnected());
         let marked = silent.clone();
         assert!(!mark_unknown(&mut silent, now));
         assert_eq!(silent, marked);

@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use pintle_client::{Client, DeleteParams, Informer, InformerEvent, PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::Order as _;
 use serde_json::json;
 
@@ -230,12 +231,7 @@ fn is_out_of_service(node: &Node) -> bool {
         .iter()
         .flat_map(|spec| spec.taints.iter().flatten())
         .any(|taint| taint.key == OUT_OF_SERVICE);
-    let ready = node
-        .status
-        .iter()
-        .flat_map(|status| status.conditions.iter().flatten())
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
-    tainted && !ready
+    tainted && !node.is_ready()
 }
 
 /// The finished pods that go so that `threshold` stay. Unlike in Kubernetes, they come from the namespaces that have most:

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::{Client, DeleteParams, Informer, Patch, PodView};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use serde_json::json;
 
 /// The pods bound to a node. The index is built at first use.
@@ -25,7 +26,7 @@ pub(crate) fn was_only_bound(old: &PodView, new: &PodView) -> bool {
         && node_name(new).is_some()
         && [old, new]
             .iter()
-            .all(|pod| phase(pod) == "Pending" && !is_terminating(pod) && !is_ready(pod))
+            .all(|pod| phase(pod) == "Pending" && !is_terminating(pod) && !pod.is_ready())
         && before.labels == after.labels
         && before.annotations == after.annotations
         && before.finalizers == after.finalizers
@@ -92,18 +93,9 @@ pub(crate) fn is_active(pod: &PodView) -> bool {
     !is_terminal(pod) && !is_terminating(pod)
 }
 
-/// Whether the pod's Ready condition is true.
-pub(crate) fn is_ready(pod: &PodView) -> bool {
-    pod.condition("Ready")
-        .is_some_and(|ready| ready.status == "True")
-}
-
 /// Since when the pod is ready.
 pub(crate) fn ready_since(pod: &PodView) -> Option<Timestamp> {
-    pod.condition("Ready")
-        .filter(|ready| ready.status == "True")
-        .and_then(|ready| ready.last_transition_time.as_ref())
-        .map(|time| time.0)
+    pod.true_condition("Ready")?.since()
 }
 
 /// How long until the pod has been ready for `min_ready_seconds`: zero when it is available, `None`
@@ -113,7 +105,7 @@ pub(crate) fn until_available(
     min_ready_seconds: i32,
     now: Timestamp,
 ) -> Option<Duration> {
-    if !is_ready(pod) {
+    if !pod.is_ready() {
         return None;
     }
     let Ok(min_ready) = u64::try_from(min_ready_seconds) else {

@@ -20,7 +20,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, ListParams, Patch, object_key};
 use pintle_kube_types::ANNOUNCED_BY;
-use pintle_kube_types::announce::{Announcer, EXCLUDED, Report, TRUSTED, is_ready};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::announce::{Announcer, EXCLUDED, Report, TRUSTED};
 use pintle_kube_types::cidr::IpNet;
 use pintle_kube_types::external::{Claims, Places};
 use pintle_kube_types::load_balancer::{self, Applicant, PROXY, Pool, Port, UNLISTED};
@@ -452,7 +453,7 @@ fn has_leftovers(service: &Service) -> bool {
 
 /// Whether clients outside can be sent to the node.
 fn is_eligible(node: &Node) -> bool {
-    is_ready(node) && objects::label(&node.metadata, EXCLUDED).is_none()
+    node.is_ready() && objects::label(&node.metadata, EXCLUDED).is_none()
 }
 
 fn is_trusted(node: &Node) -> bool {

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_client::pod::ContainerView;
 use pintle_client::{Informer, PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::reachability::is_unreachable;
 use pintle_kube_types::selector;
 use pintle_kube_types::validation::endpoint_ip;
@@ -85,7 +86,7 @@ impl<'a> Unreachable<'a> {
     pub(crate) fn of(nodes: &Informer<Node>, members: &'a [Arc<PodView>], family: &str) -> Self {
         let (mut lost, mut has_others) = (BTreeSet::new(), false);
         for pod in members {
-            let Some(name) = pods::node_name(pod).filter(|_| pods::is_ready(pod)) else {
+            let Some(name) = pods::node_name(pod).filter(|_| pod.is_ready()) else {
                 continue;
             };
             match nodes.get(name) {
@@ -102,7 +103,7 @@ impl<'a> Unreachable<'a> {
 
     /// Whether a member is ready and not one of them.
     pub(crate) fn serves(&self, pod: &PodView) -> bool {
-        pods::is_ready(pod) && pods::node_name(pod).is_none_or(|it| !self.0.contains(it))
+        pod.is_ready() && pods::node_name(pod).is_none_or(|it| !self.0.contains(it))
     }
 }
 
@@ -162,7 +163,7 @@ fn view(pod: &PodView) -> impl PartialEq + '_ {
     let spec = pod.spec.as_ref();
     (
         addresses(pod),
-        pods::is_ready(pod),
+        pod.is_ready(),
         pods::is_terminal(pod),
         pods::is_terminating(pod),
         pods::node_name(pod),

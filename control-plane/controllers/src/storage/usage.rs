@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::{Client, Informer, PodView};
+use pintle_kube_types::access::prelude::*;
 
 use super::shared::{self, BY_CLAIM};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
@@ -32,12 +33,9 @@ fn needs_volumes(pod: &PodView) -> bool {
 
 /// The status of a claim's condition.
 fn reported(claim: &PersistentVolumeClaim) -> Option<&str> {
-    let mut conditions = claim.status.as_ref()?.conditions.as_ref()?.iter();
-    Some(
-        &conditions
-            .find(|condition| condition.type_ == UNUSED)?
-            .status,
-    )
+    claim
+        .condition(UNUSED)
+        .map(|condition| condition.status.as_str())
 }
 
 impl ClaimUsage {

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Informer, PodView, object_key};
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector;
 use pintle_util::sort::Order as _;
 use tokio::time::Instant;
@@ -253,7 +254,7 @@ fn by_node(
                     !pods::is_active(pod),
                     pods::node_name(pod).is_none(),
                     created,
-                    !pods::is_ready(pod),
+                    !pod.is_ready(),
                 )
             });
             found

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, PodView, object_key};
 use pintle_kube_types::Status;
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use serde_json::json;
 
 use crate::runtime::clock::Clock;

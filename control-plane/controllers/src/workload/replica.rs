@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_client::{Client, Kind, PodView};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 
 use super::deployment::rolling;
 use super::history;
@@ -40,7 +41,7 @@ impl Replica {
             State::Finished
         } else if pods::until_available(pod, min_ready, now) == Some(Duration::ZERO) {
             State::Available
-        } else if pods::is_ready(pod) {
+        } else if pod.is_ready() {
             State::Ready
         } else {
             State::Unready

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use pintle_client::{InformerEvent, Kind, Patch, PropagationPolicy};
-use pintle_kube_types::job::{condition, finished};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::job::finished;
 use serde_json::{Value, json};
 
 use super::Cluster;
@@ -206,7 +207,7 @@ async fn a_job_is_suspended_resumed_and_exceeds_its_deadline() {
             .await;
         cluster
             .until("the condition", || {
-                condition(&status(&cluster), "Suspended").is_some() == suspend
+                status(&cluster).true_condition("Suspended").is_some() == suspend
             })
             .await;
         assert_eq!(status(&cluster).start_time.is_none(), suspend);

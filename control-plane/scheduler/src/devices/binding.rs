@@ -1,6 +1,7 @@
 //! Binding conditions: a driver must report a device as ready, such as attached to the node, before its pod is bound. Pure.
 
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
+use pintle_kube_types::access::prelude::*;
 
 use super::demand::excerpt;
 use super::inventory::results;
@@ -27,8 +28,7 @@ pub(super) fn is_ready(claim: &ResourceClaim) -> Result<bool, String> {
                         &result.share_id,
                     )
             })?;
-            let mut conditions = device.conditions.iter().flatten();
-            conditions.find(|it| it.type_ == *type_ && it.status == "True")
+            device.conditions.or_zero().true_condition(type_)
         };
         let mut failures = result.binding_failure_conditions.iter().flatten();
         if let Some(failure) = failures.find_map(reported) {

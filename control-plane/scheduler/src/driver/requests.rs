@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use pintle_client::{Client, DeleteParams, Patch};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -144,10 +145,10 @@ impl Api {
         last: Option<Written>,
     ) -> Result<Written, Status> {
         let status = pod.pod.status.as_ref();
-        let mut conditions = status
-            .into_iter()
-            .flat_map(|it| it.conditions.iter().flatten());
-        let current = conditions.find(|it| it.type_ == "PodScheduled" && it.status == "False");
+        let current = pod
+            .pod
+            .condition("PodScheduled")
+            .filter(|condition| condition.is_false());
         // The informer may not have seen the last write yet.
         let in_status = match &last {
             Some(last) => last.report == report,

@@ -13,6 +13,7 @@ use pintle_client::{
     Client, DynamicObject, EventRecorder, InformerEvent, InformerEvents, Patch, PodView, object_key,
 };
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::scheduling::versions::V1BETA1;
 use pintle_kube_types::scheduling::{
     INITIALLY_SCHEDULED, QUEUES, SCHEDULED, finished_members, group_name, job_group_name,
@@ -20,7 +21,7 @@ use pintle_kube_types::scheduling::{
 use serde_json::{Value, json};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::report::{Verdict, condition};
+use super::report::Verdict;
 use super::{Name, progress};
 use crate::framework::BoxFuture;
 
@@ -236,7 +237,9 @@ async fn send(client: &Client, recorder: &EventRecorder, write: Write) -> Result
             } else {
                 "False"
             };
-            let unchanged = condition(&group, type_).filter(|shown| shown.status == status);
+            let unchanged = group
+                .condition(type_)
+                .filter(|shown| shown.status == status);
             let since = unchanged.map(|shown| shown.last_transition_time.clone());
             json!({
                 "type": type_,
@@ -247,7 +250,7 @@ async fn send(client: &Client, recorder: &EventRecorder, write: Write) -> Result
                 "lastTransitionTime": since.unwrap_or_else(|| Time(client.now())),
             })
         };
-        let initial = match condition(&group, INITIALLY_SCHEDULED) {
+        let initial = match group.condition(INITIALLY_SCHEDULED) {
             Some(shown) if shown.status == "True" => &Verdict::scheduled(),
             _ => verdict,
         };

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use pintle_client::object_key;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::scheduling::{SCHEDULED, queue_name};
 use pintle_util::sort::CollectTree as _;
 use tokio::time::Instant;
 
 use super::progress::Progress;
-use super::report::{Verdict, condition};
+use super::report::Verdict;
 use super::{Batch, Key, Name, Order, RELEASE_AFTER, Timer};
 use crate::cluster::Cluster;
 use crate::framework::Framework;
@@ -156,7 +157,7 @@ impl Batch {
         });
         let group = self.groups.entry(key.clone()).or_default();
         if group.object.is_none() {
-            let condition = condition(object, SCHEDULED);
+            let condition = object.condition(SCHEDULED);
             group.inherited = group.progress.load(object).is_none() && condition.is_some();
             group.progress.started |= condition.is_some_and(|it| it.status == "True");
         }

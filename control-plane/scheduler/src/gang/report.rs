@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::scheduling::v1beta1::PodGroup;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::scheduling::SCHEDULED;
 use pintle_reason as reason;
 use tokio::time::Instant;
@@ -40,11 +39,6 @@ impl Verdict {
     pub(super) fn is_scheduled(&self) -> bool {
         *self == Self::scheduled()
     }
-}
-
-pub(super) fn condition<'a>(group: &'a PodGroup, type_: &str) -> Option<&'a Condition> {
-    let conditions = group.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == type_)
 }
 
 /// An object stays here until the API shows its status, so a failed write is repeated.
@@ -153,7 +147,8 @@ impl Batch {
         let progress = progress.filter(|_| progress::check(object).is_ok());
         let verdict = group.verdict.as_ref();
         // `kubectl wait` ignores the condition of an earlier generation.
-        let shown = condition(object, SCHEDULED)
+        let shown = object
+            .condition(SCHEDULED)
             .filter(|shown| shown.observed_generation == object.metadata.generation)
             .filter(|shown| verdict.is_some_and(|it| it.reason == shown.reason));
         let verdict = verdict.filter(|it| shown.is_none_or(|shown| shown.message != it.message));

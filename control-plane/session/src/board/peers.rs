@@ -9,6 +9,7 @@ use bytes::Bytes;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_client::{InformerEvent, PodView};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use serde_json::{Value, json};
 
@@ -132,9 +133,7 @@ fn pod(pod: &PodView) -> Option<Bytes> {
         addresses.extend(status.pod_ip.as_deref());
     }
     let has_ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    let mut conditions = status.conditions.iter().flatten();
-    let lacks_network =
-        conditions.any(|it| it.type_ == "PodReadyToStartContainers" && it.status == "False");
+    let lacks_network = pod.condition_status("PodReadyToStartContainers") == "False";
     if addresses.is_empty() || has_ended || lacks_network || spec.host_network == Some(true) {
         return None;
     }

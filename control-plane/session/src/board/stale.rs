@@ -10,6 +10,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::node_session::{BEHIND_CONDITION, StaleNodes};
 use pintle_util::sort::Order as _;
 use tokio::time::Instant;
@@ -104,9 +105,7 @@ fn summarize(mut receipts: Vec<(&str, Receipt)>, revision: u64, now: i64) -> Sta
 }
 
 fn is_behind(node: &Node) -> bool {
-    let conditions = node.status.iter().flat_map(|it| &it.conditions);
-    let mut conditions = conditions.flatten();
-    conditions.any(|it| it.type_ == BEHIND_CONDITION && it.status == "True")
+    node.has_condition(BEHIND_CONDITION)
 }
 
 impl Board {

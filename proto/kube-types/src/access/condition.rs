@@ -37,7 +37,7 @@ pub trait ConditionFields {
     }
 }
 
-/// An object with conditions, or its status.
+/// An object with conditions, its status, or the list itself.
 pub trait Conditions {
     /// Each kind has its own type of condition.
     type Condition: ConditionFields;
@@ -51,20 +51,27 @@ pub trait Conditions {
         all.find(|condition| condition.type_() == type_)
     }
 
-    /// The condition of this type, if it is true.
-    fn true_condition(&self, type_: &str) -> Option<&Self::Condition> {
+    /// The status of the condition of this type; empty if there is none.
+    fn condition_status(&self, type_: &str) -> &str {
         self.condition(type_)
-            .filter(|condition| condition.is_true())
+            .map_or_default(ConditionFields::status)
     }
 
-    /// Whether the condition of this type is true.
+    /// A condition of this type that is true. As with Kubernetes' Jobs, an earlier one that is not does not hide it.
+    fn true_condition(&self, type_: &str) -> Option<&Self::Condition> {
+        let mut all = self.conditions().iter();
+        all.find(|condition| condition.type_() == type_ && condition.is_true())
+    }
+
+    /// Whether a condition of this type is true.
     fn has_condition(&self, type_: &str) -> bool {
         self.true_condition(type_).is_some()
     }
 
-    /// Whether the condition `Ready` is true. A pod that is being deleted can still be ready.
+    /// Whether the first condition `Ready` is true, as in Kubernetes' `IsPodReady`. A pod that is being deleted can be ready.
     fn is_ready(&self) -> bool {
-        self.has_condition("Ready")
+        self.condition("Ready")
+            .is_some_and(ConditionFields::is_true)
     }
 }
 
@@ -145,6 +152,14 @@ kinds! {
     registration::APIService, registration::APIServiceStatus, registration::APIServiceCondition;
     resource::DeviceTaintRule, resource::DeviceTaintRuleStatus;
     scheduling::PodGroup, scheduling::PodGroupStatus;
+}
+
+impl<T: ConditionFields> Conditions for [T] {
+    type Condition = T;
+
+    fn conditions(&self) -> &[T] {
+        self
+    }
 }
 
 impl ConditionFields for Value {

@@ -4,11 +4,16 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::OrZero as _;
+use super::{Conditions, OrZero as _};
 use crate::{Object, lookup};
 
 /// A Node, typed or as JSON.
-pub trait NodeFields {
+pub trait NodeFields: Conditions {
+    /// Whether its heartbeats have stopped, for which the node controller sets `Ready` to `Unknown`.
+    fn is_disconnected(&self) -> bool {
+        self.condition_status("Ready") == "Unknown"
+    }
+
     /// The items of `status.addresses` that have this type, in their order.
     fn addresses(&self, type_: &str) -> impl Iterator<Item = &str>;
 

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::external::ExternalPort;
 use pintle_kube_types::nat::EXTERNAL_IP;
 use pintle_kube_types::node_frontends::{NodeFrontends, Target};
-use pintle_kube_types::wireguard::is_disconnected;
 use pintle_view::journal::Cursor;
 use pintle_view::{ClusterChange, ClusterState, NodeAddresses};
 
@@ -133,7 +133,7 @@ impl Viewpoint {
             }
         }
         all.frontends = Some(frontends);
-        all.is_disconnected = is_disconnected(node);
+        all.is_disconnected = node.is_disconnected();
         all
     }
 }

@@ -15,6 +15,7 @@ use pintle_api::registry::strategy::{Caller, Change, Strategy, Termination};
 use pintle_api::storage::key;
 use pintle_api::storage::persist::{Effects, Storage};
 use pintle_api::table::format::{object_list, object_text};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::{default, default_absent, each, object_at, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::schema::SchemaReport;
@@ -214,6 +215,6 @@ fn record_storage_version(definition: &mut Object) {
 fn objects_prefix(definition: &Object) -> Option<String> {
     let group = object_text(definition, "/spec/group");
     let plural = object_text(definition, "/spec/names/plural");
-    (condition::is_true(definition, ESTABLISHED) && !naming::is_built_in(group, plural))
+    (definition.has_condition(ESTABLISHED) && !naming::is_built_in(group, plural))
         .then(|| key::resource(group, plural))
 }

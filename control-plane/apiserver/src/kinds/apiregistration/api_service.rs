@@ -10,6 +10,7 @@ use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, decode, keep_metadata};
 use pintle_api::table::format::{object_list, text};
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::{default_absent, object_at};
 use pintle_kube_types::validation::invalid_each;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
@@ -180,9 +181,8 @@ fn service_cell(object: &Object) -> Value {
 }
 
 fn available_cell(object: &Object) -> Value {
-    let conditions = object_list(object, "/status/conditions");
-    let condition = conditions.iter().find(|it| it["type"] == AVAILABLE);
-    let available = match condition.map(|it| (text(it, "/status"), text(it, "/reason"))) {
+    let condition = object.condition(AVAILABLE);
+    let available = match condition.map(|found| (found.status(), found.reason())) {
         None => "Unknown".to_owned(),
         Some((status @ "True", _) | (status, "")) => status.to_owned(),
         Some((status, reason)) => format!("{status} ({reason})"),

@@ -6,8 +6,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy};
-use pintle_api::table::format::{object_list, object_number, parse_time, since};
+use pintle_api::table::format::{object_number, parse_time, since};
 use pintle_api::table::{AGE, CONTAINERS, IMAGES, NAME, PrinterColumn, SELECTOR, column};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::{default, each, is_unset};
 use pintle_kube_types::job::is_indexed;
 use pintle_kube_types::object::object_entry;
@@ -110,13 +111,6 @@ impl Strategy for JobStrategy {
 
 fn is_true(object: &Object, pointer: &str) -> bool {
     object.pointer(pointer) == Some(&Value::Bool(true))
-}
-
-fn has_condition(job: &Object, type_: &str) -> bool {
-    let conditions = object_list(job, "/status/conditions");
-    conditions
-        .iter()
-        .any(|condition| condition["type"] == type_ && condition["status"] == "True")
 }
 
 fn generated_labels(name: &str, uid: &str) -> [(String, String); 4] {
@@ -244,7 +238,7 @@ fn update(new: &Object, old: &Object, errors: &mut ErrorList) {
     }
     let stopped = is_true(old, "/spec/suspend")
         && object_number(old, "/status/active") == 0
-        && (old.pointer("/status/startTime").is_none() || has_condition(old, "Suspended"));
+        && (old.pointer("/status/startTime").is_none() || old.has_condition("Suspended"));
     let pod = &spec["template"]["spec"];
     if !stopped {
         immutable(
@@ -315,7 +309,7 @@ fn status_cell(job: &Object) -> Value {
     .into_iter()
     .find(|state| match *state {
         "Terminating" => job.deletion_timestamp().is_some(),
-        type_ => has_condition(job, type_),
+        type_ => job.has_condition(type_),
     });
     state.unwrap_or("Running").into()
 }

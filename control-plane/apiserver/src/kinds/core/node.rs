@@ -10,6 +10,7 @@ use pintle_api::registry::{Attributes, Connect, Context, Resource, Subresource};
 use pintle_api::stream;
 use pintle_api::table::format::{NONE, UNKNOWN, object_list, or, text};
 use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::{align_list, object_at};
 use pintle_kube_types::validation::{
     cidr, invalid_each, is_one_per_family, one_of, resource_names,
@@ -265,11 +266,9 @@ fn address_cell(node: &Object, type_: &str) -> Value {
 }
 
 fn status(object: &Object) -> String {
-    let ready = object_list(object, "/status/conditions")
-        .iter()
-        .find(|condition| text(condition, "/type") == "Ready");
+    let ready = object.condition("Ready");
     let mut shown = match ready {
-        Some(condition) if text(condition, "/status") == "True" => "Ready",
+        Some(condition) if condition.is_true() => "Ready",
         Some(_) => "NotReady",
         None => "Unknown",
     }

@@ -6,6 +6,7 @@ use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy};
 use pintle_api::table::format::object_number;
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::default_nonzero;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::object::object_entry;
@@ -289,7 +290,6 @@ static TABLE: &[PrinterColumn] = &[
 ];
 
 fn dangling(object: &Object) -> Value {
-    let conditions = items(at(object, "/status/conditions"));
-    let dangling = conditions.iter().find(|it| it["type"] == "Dangling");
-    dangling.map_or("?", |it| text(&it["status"])).into()
+    let dangling = object.condition("Dangling");
+    dangling.map_or("?", Value::status).into()
 }

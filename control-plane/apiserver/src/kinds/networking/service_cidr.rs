@@ -8,6 +8,7 @@ use pintle_api::storage::key;
 use pintle_api::storage::persist::Storage;
 use pintle_api::table::format::object_list;
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::service_cidr::DEFAULT;
 use pintle_kube_types::validation::{immutable, invalid_each};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
@@ -70,9 +71,9 @@ pub(crate) fn ready(storage: &Storage) -> Result<Vec<(IpNet, Compare)>, Status> 
             continue;
         };
         let object = current.object()?;
-        let mut conditions = object_list(&object, "/status/conditions").iter();
+
         if object.pointer("/metadata/deletionTimestamp").is_none()
-            && !conditions.any(|it| it["type"] == "Ready" && it["status"] != "True")
+            && object.condition("Ready").is_none_or(Value::is_true)
         {
             for cidr in parsed(&object) {
                 let unchanged = Compare::mod_revision(current.key.clone(), current.revision);

@@ -3,8 +3,9 @@
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, decode, keep_metadata};
-use pintle_api::table::format::{object_list, object_text};
+use pintle_api::table::format::object_text;
 use pintle_api::table::{NAME, PrinterColumn, column};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::at;
 use pintle_kube_types::validation::{immutable, invalid_each, meta};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
@@ -91,10 +92,10 @@ fn status(new: &Object, old: &Object, errors: &mut ErrorList) {
     let status = decode::<StorageVersionMigration>(new, errors).and_then(|typed| typed.status);
     let conditions = status.unwrap_or_default().conditions.unwrap_or_default();
     meta::conditions(&conditions, &path, errors);
-    let is_revoked = |type_| is_true(old, type_) && !is_true(new, type_);
+    let is_revoked = |type_| old.has_condition(type_) && !new.has_condition(type_);
     for (is_invalid, detail) in [
         (
-            is_true(new, "Succeeded") && is_true(new, "Failed"),
+            new.has_condition("Succeeded") && new.has_condition("Failed"),
             "Both success and failed conditions cannot be true at the same time",
         ),
         (
@@ -112,11 +113,6 @@ fn status(new: &Object, old: &Object, errors: &mut ErrorList) {
     }
 }
 
-fn is_true(migration: &Object, type_: &str) -> bool {
-    let mut conditions = object_list(migration, CONDITIONS).iter();
-    conditions.any(|condition| condition["type"] == type_ && condition["status"] == "True")
-}
-
 static TABLE: &[PrinterColumn] = &[
     NAME,
     column("Resource", "string", "The resource to migrate.").with(|migration| {
@@ -127,7 +123,7 @@ static TABLE: &[PrinterColumn] = &[
     }),
     column("Status", "string", "The state of the migration.").with(|migration| {
         let mut types = ["Succeeded", "Failed", "Running"].into_iter();
-        let state = types.find(|type_| is_true(migration, type_));
+        let state = types.find(|type_| migration.has_condition(type_));
         state.unwrap_or("Unknown").into()
     }),
 ];

@@ -14,6 +14,7 @@ use k8s_openapi::api::resource::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, InformerEvent, PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::{selects_device, selects_pool};
 
 use super::{CLAIMS_BY_POOL, NAME, deadline, pool_key, pools_of, results};

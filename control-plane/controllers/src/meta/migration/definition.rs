@@ -1,6 +1,7 @@
 //! The status of a CRD whose objects are migrated: the condition `StorageMigrating`, and `storedVersions`.
 
 use pintle_client::{Client, Patch, ResourceInfo};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::time::format_time;
 use pintle_kube_types::{GroupVersionResource, Object, Status};
@@ -52,8 +53,7 @@ impl Definition {
 
     /// The condition, if it is true.
     fn migrating(&self) -> Option<&Value> {
-        let mut conditions = self.conditions().iter();
-        conditions.find(|condition| condition["type"] == MIGRATING && condition["status"] == "True")
+        self.conditions().true_condition(MIGRATING)
     }
 
     pub(super) async fn start(&self, client: &Client, migration: &str) -> Result<(), Status> {

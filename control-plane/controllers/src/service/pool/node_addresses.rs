@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, PortStatus};
-use pintle_kube_types::announce::{EXCLUDED, Report, TRUSTED, is_ready};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::announce::{EXCLUDED, Report, TRUSTED};
 use pintle_kube_types::cidr;
 use pintle_kube_types::external::{describe_service, namespace_of};
 use pintle_kube_types::load_balancer::{self, PORT_IN_USE, PORT_TAKEN, PROXY, Port, format_ports};
@@ -62,7 +63,7 @@ impl NodeHost {
             external: of_type("ExternalIP"),
             others: links.map(|it| it.addr()).collect(),
             used_ports: load_balancer::host_ports(node),
-            is_ready: is_ready(node),
+            is_ready: node.is_ready(),
             is_excluded: label(EXCLUDED).is_some(),
             is_trusted: label(TRUSTED).is_some(),
             is_enabled: label(ENABLED).map(|it| it == "true"),

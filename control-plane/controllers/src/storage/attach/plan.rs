@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage;
 
 use crate::runtime::objects;
@@ -101,12 +102,6 @@ pub(super) fn in_use(node: &Node) -> impl Iterator<Item = &String> {
     status.flat_map(|status| status.volumes_in_use.iter().flatten())
 }
 
-pub(super) fn is_healthy(node: &Node) -> bool {
-    let status = node.status.iter();
-    let mut conditions = status.flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
-
 pub(super) fn is_out_of_service(node: &Node) -> bool {
     let spec = node.spec.iter();
     let mut taints = spec.flat_map(|spec| spec.taints.iter().flatten());
@@ -184,7 +179,8 @@ impl Plan {
     fn may_force(&mut self, site: &Site) -> bool {
         let node = site.node.as_deref();
         node.is_some_and(is_out_of_service)
-            || (!node.is_some_and(is_healthy) && self.is_over(UNMOUNT_TIMEOUT, site.unwanted_for))
+            || (!node.is_some_and(Node::is_ready)
+                && self.is_over(UNMOUNT_TIMEOUT, site.unwanted_for))
     }
 
     fn failed(&mut self, site: &Site, message: impl Fn(&PodView) -> String) {

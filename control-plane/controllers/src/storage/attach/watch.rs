@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use pintle_client::{Client, Informer, PodView, View};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage;
 use pintle_util::sort::CollectTree as _;
 
@@ -177,7 +178,7 @@ impl Informers {
         });
         let changed = before.symmetric_difference(&after);
         let mut names: Vec<String> = changed.map(|it| it.0.clone()).collect();
-        let health = |node: &Node| (plan::is_healthy(node), plan::is_out_of_service(node));
+        let health = |node: &Node| (node.is_ready(), plan::is_out_of_service(node));
         if old.map(health) != new.map(health)
             && let Some(node) = new.or(old)
         {

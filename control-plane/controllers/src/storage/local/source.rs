@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::Client;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::snapshot::{self, COPY_ERROR, COPY_METHOD, DataSource};
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_DRIVER};
@@ -92,13 +93,12 @@ pub(super) fn obstacle(client: &Client, volume: &PersistentVolume) -> Option<Str
         return Some(format!("node {name}: {error:.MAX_ERROR$}"));
     }
     let node = client.informer::<Node>().get(name);
-    let status = node.as_ref().and_then(|node| node.status.as_ref());
-    let mut conditions = status.iter().flat_map(|it| it.conditions.iter().flatten());
+
     let why = if node.is_none() {
         "does not exist"
     } else if !snapshot::is_unpopulated(volume) {
         return None;
-    } else if !conditions.any(|it| it.type_ == "Ready" && it.status == "True") {
+    } else if !node.is_some_and(|node| node.is_ready()) {
         "is not Ready"
     } else {
         return None;

@@ -8,6 +8,7 @@ use k8s_openapi::api::autoscaling::v2::{
     MetricStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{LabelSelector, Status};
 use tokio::time::Instant;
 
@@ -21,11 +22,7 @@ const ZERO: &str = "ScaledToZero";
 
 /// Whether it was the autoscaler that scaled its target to zero, if that is its size.
 pub(super) fn is_scaled_to_zero(status: Option<&HorizontalPodAutoscalerStatus>) -> bool {
-    let mut conditions = status
-        .into_iter()
-        .flat_map(|status| &status.conditions)
-        .flatten();
-    conditions.any(|condition| condition.type_ == ZERO && condition.status == "True")
+    status.is_some_and(|status| status.has_condition(ZERO))
 }
 
 /// A change of the target's size.

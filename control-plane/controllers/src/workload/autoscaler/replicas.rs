@@ -20,6 +20,7 @@ use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use pintle_client::PodView;
 use pintle_kube_codec::Codec as _;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::quantity::Format;
 use pintle_kube_types::{Quantity, resource_list};
 use pintle_reason as reason;
@@ -326,7 +327,7 @@ impl Workload<'_> {
         if self.pods.is_empty() && !self.tolerance.covers(ratio) {
             return Err(Error::NoPodsToCount);
         }
-        let is_ready = |pod: &&Arc<PodView>| pods::phase(pod) == "Running" && pods::is_ready(pod);
+        let is_ready = |pod: &&Arc<PodView>| pods::phase(pod) == "Running" && pod.is_ready();
         let ready = self.pods.iter().filter(is_ready).count();
         let replicas = self.unless_tolerated(ratio, ratio * ready as f64);
         // Unlike in Kubernetes, a target with work to do does not return to zero while its pods start.

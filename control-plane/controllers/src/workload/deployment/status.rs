@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::{
     Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet, ReplicaSetCondition,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pintle_kube_types::access::prelude::*;
 
 use super::rolling;
 use crate::workload::replica::nonzero;
@@ -37,11 +38,7 @@ pub(crate) fn find<'a>(
     status: Option<&'a DeploymentStatus>,
     type_: &str,
 ) -> Option<&'a DeploymentCondition> {
-    status?
-        .conditions
-        .as_ref()?
-        .iter()
-        .find(|condition| condition.type_.as_deref() == Some(type_))
+    status?.condition(type_)
 }
 
 /// A condition that changes now.
@@ -190,15 +187,8 @@ fn failure<R: AsRef<ReplicaSet>>(
     all: &[R],
     new: Option<&ReplicaSet>,
 ) -> Option<DeploymentCondition> {
-    let of = |rs: &ReplicaSet| -> Option<ReplicaSetCondition> {
-        rs.status
-            .as_ref()?
-            .conditions
-            .as_ref()?
-            .iter()
-            .find(|condition| condition.type_.as_deref() == Some(REPLICA_FAILURE))
-            .cloned()
-    };
+    let of =
+        |rs: &ReplicaSet| -> Option<ReplicaSetCondition> { rs.condition(REPLICA_FAILURE).cloned() };
     let found = new
         .and_then(of)
         .or_else(|| all.iter().find_map(|rs| of(rs.as_ref())))?;

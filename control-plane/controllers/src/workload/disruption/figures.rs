@@ -9,6 +9,7 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatu
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector;
 
 use crate::runtime::{objects, pods};
@@ -111,7 +112,7 @@ pub(super) fn healthy(covered: &[Arc<PodView>], disrupted: &Disrupted) -> i32 {
         .filter(|pod| {
             !pods::is_terminating(pod)
                 && !disrupted.contains_key(objects::name(&pod.metadata))
-                && pods::is_ready(pod)
+                && pod.is_ready()
         })
         .count();
     i32::try_from(count).unwrap_or(i32::MAX)

@@ -2,6 +2,7 @@
 
 use pintle_client::PodView;
 use pintle_client::pod::{ContainerStatusView, TerminatedView};
+use pintle_kube_types::access::prelude::*;
 use pintle_util::backoff;
 use pintle_util::sort::Order as _;
 

@@ -8,7 +8,8 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::PodView;
-use pintle_kube_types::job::{IndexSet, condition, is_indexed};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::job::{IndexSet, is_indexed};
 use pintle_util::sort::Order as _;
 
 use super::backoff::{Backoff, finish_time};
@@ -64,7 +65,7 @@ pub(super) fn plan(
         .cloned()
         .collect();
     status.active = nonzero(count(active.iter()));
-    status.ready = Some(count(active.iter().filter(|pod| pods::is_ready(pod))));
+    status.ready = Some(count(active.iter().filter(|pod| pod.is_ready())));
     status.terminating =
         Some(count(pods.iter().filter(|pod| {
             pods::is_terminating(pod) && !pods::is_terminal(pod)
@@ -114,7 +115,10 @@ pub(super) fn plan(
 
 impl Planner<'_> {
     fn result(&self) -> Option<&JobCondition> {
-        condition(&self.plan.status, SUCCEEDING).or_else(|| condition(&self.plan.status, FAILING))
+        self.plan
+            .status
+            .true_condition(SUCCEEDING)
+            .or_else(|| self.plan.status.true_condition(FAILING))
     }
 
     fn is_suspended(&self) -> bool {
@@ -144,7 +148,7 @@ impl Planner<'_> {
     }
 
     fn suspend_or_resume(&mut self) {
-        if self.is_suspended() != condition(&self.plan.status, "Suspended").is_some() {
+        if self.is_suspended() != self.plan.status.true_condition("Suspended").is_some() {
             let (status, reason, message) = if self.is_suspended() {
                 ("True", "Suspended", "Job suspended")
             } else {
@@ -225,7 +229,7 @@ impl Planner<'_> {
 
     /// Lists finished pods as uncounted and releases them. A Job that is `ending` releases all pods.
     fn record(&mut self, tally: &Tally<'_>, ending: bool) {
-        let failing = condition(&self.plan.status, FAILING).is_some();
+        let failing = self.plan.status.true_condition(FAILING).is_some();
         let uncounted = self
             .plan
             .status
@@ -308,7 +312,7 @@ impl Planner<'_> {
                 !finalizer::is_set(pod),
                 pods::node_name(pod).is_none(),
                 pods::phase(pod) != "Running",
-                !pods::is_ready(pod),
+                !pod.is_ready(),
             ];
             (
                 behind,

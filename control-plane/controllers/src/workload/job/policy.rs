@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{JobSpec, PodFailurePolicyRule};
 use pintle_client::{PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::job::IndexSet;
 
 use super::backoff::{containers, terminated};

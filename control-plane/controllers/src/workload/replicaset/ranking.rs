@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::Order as _;
 
 use crate::runtime::pods;
@@ -35,7 +36,7 @@ impl Rank {
                 "Running" => 2,
                 _ => 1,
             },
-            ready: pods::is_ready(pod),
+            ready: pod.is_ready(),
             cost: pod
                 .metadata
                 .annotations

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector;
 
 use crate::runtime::pods;
@@ -44,9 +45,7 @@ pub(crate) fn calculate(
         .as_ref()
         .and_then(|status| status.conditions.clone())
         .unwrap_or_default();
-    let failed = conditions
-        .iter()
-        .any(|condition| condition.type_.as_deref() == Some(REPLICA_FAILURE));
+    let failed = conditions.condition(REPLICA_FAILURE).is_some();
     match failure {
         Some(failure) if !failed => conditions.push(ReplicaSetCondition {
             type_: Some(REPLICA_FAILURE.to_owned()),
@@ -70,7 +69,7 @@ pub(crate) fn calculate(
         fully_labeled_replicas: or_none(count(&|pod| {
             selector::contains_all(&template_labels, pod.metadata.labels.as_ref())
         })),
-        ready_replicas: or_none(count(&pods::is_ready)),
+        ready_replicas: or_none(count(&PodView::is_ready)),
         available_replicas: or_none(count(&|pod| {
             pods::until_available(pod, min_ready, now) == Some(Duration::ZERO)
         })),

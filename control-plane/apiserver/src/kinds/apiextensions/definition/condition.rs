@@ -55,11 +55,6 @@ impl Condition {
     }
 }
 
-pub(super) fn is_true(definition: &Object, type_: &str) -> bool {
-    let mut conditions = object_list(definition, CONDITIONS).iter();
-    conditions.any(|it| it["type"] == type_ && it["status"] == "True")
-}
-
 /// Restores the server's conditions in a client's status update. Those of other types are the client's.
 pub(super) fn keep_own(new: &mut Object, old: &Object) {
     let is_own = |condition: &Value| {

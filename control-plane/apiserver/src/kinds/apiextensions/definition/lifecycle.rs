@@ -16,13 +16,14 @@ use pintle_api::request::options::DeleteOptions;
 use pintle_api::storage::hub::{Change, Entry};
 use pintle_api::storage::persist::{Current, Effects, Storage};
 use pintle_api::storage::projection::Projection;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Object, Status};
 use pintle_store::Compare;
 use pintle_supervisor::work;
 use pintle_util::backoff::Backoff;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::condition::{self, Condition, NAMES_ACCEPTED, TERMINATING};
+use super::condition::{Condition, NAMES_ACCEPTED, TERMINATING};
 use super::{CLEANUP, DefinitionStrategy, naming, objects_prefix, prefix};
 
 /// Concurrent deletions share a disk sync.
@@ -88,7 +89,7 @@ async fn start(storage: &Arc<Storage>, entry: &Arc<Entry>) -> (u64, Option<Abort
     });
     let pending = summary.ok().filter(|it| match it.deletion_timestamp() {
         Some(_) => it.finalizers().contains(&CLEANUP),
-        None => !condition::is_true(it, NAMES_ACCEPTED),
+        None => !it.has_condition(NAMES_ACCEPTED),
     });
     let work = pending.map(|summary| {
         let work = Work {

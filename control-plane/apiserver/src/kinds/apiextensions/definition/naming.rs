@@ -12,12 +12,13 @@ use pintle_api::clock::rfc3339;
 use pintle_api::storage::key;
 use pintle_api::storage::persist::{Effects, Storage, store_failed};
 use pintle_api::table::format::object_text;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Object, Status};
 use pintle_store::{Compare, Op};
 use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
-use super::condition::{self, Condition, ESTABLISHED, NAMES_ACCEPTED};
+use super::condition::{Condition, ESTABLISHED, NAMES_ACCEPTED};
 use super::validation::ca_bundle_error;
 
 /// Within a group, resource names and kinds are unique independently of each other.
@@ -135,7 +136,7 @@ fn set_conditions(definition: &mut Object, conflict: Option<(&'static str, Strin
     };
     accepted.set(definition, now);
     // An established definition goes on serving under the names that it has.
-    if !condition::is_true(definition, ESTABLISHED) {
+    if !definition.has_condition(ESTABLISHED) {
         Condition::new(ESTABLISHED, established, reason, message).set(definition, now);
     }
 }

@@ -3,6 +3,7 @@
 use pintle_api::table::format::object_list;
 use pintle_api::table::{NAME, PrinterColumn, column, wide};
 use pintle_kube_types::Object;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::text;
 use pintle_util::sort::Order as _;
 use serde_json::Value;
@@ -51,8 +52,5 @@ fn versions(definition: &Object) -> Value {
 }
 
 fn is_established(definition: &Object) -> Value {
-    let mut conditions = object_list(definition, "/status/conditions").iter();
-    conditions
-        .any(|condition| condition["type"] == "Established" && condition["status"] == "True")
-        .into()
+    definition.has_condition("Established").into()
 }

@@ -9,13 +9,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use pintle_api::outbound::validation::{ca_bundle, client_config};
 use pintle_api::table::format::{object_list, object_text, text};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::names::{dns1035_label, dns1123_subdomain};
 use pintle_kube_types::validation::{immutable, invalid_each, one_of};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
 use pintle_structural::{DefinitionOptions, Structural, validate_definition};
 use serde_json::{Value, json};
 
-use super::condition::{self, ESTABLISHED};
+use super::condition::ESTABLISHED;
 use super::{SCHEMA, approval};
 
 const CA_BUNDLE: &str = "/spec/conversion/webhook/clientConfig/caBundle";
@@ -399,7 +400,7 @@ fn conversion(conversion: &Value, errors: &mut ErrorList) {
 }
 
 fn update(new: &Object, old: &Object, errors: &mut ErrorList) {
-    let is_established = condition::is_true(old, ESTABLISHED);
+    let is_established = old.has_condition(ESTABLISHED);
     // Until then the bundle may be a placeholder that a CA injector replaces.
     if is_established
         && ca_bundle_error(old).is_none()

@@ -4,7 +4,8 @@
 use std::collections::HashSet;
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
-use pintle_kube_types::job::{IndexSet, condition, finished, is_indexed};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::job::{IndexSet, finished, is_indexed};
 use pintle_kube_types::validation::workload::optional;
 use pintle_kube_types::validation::{IMMUTABLE, ratchet};
 use pintle_kube_types::{ErrorList, FieldError, Path};
@@ -43,7 +44,7 @@ fn faults(spec: &JobSpec, status: &JobStatus) -> ErrorList {
     }
     let [complete, failed, succeeding, failing] =
         ["Complete", "Failed", "SuccessCriteriaMet", "FailureTarget"]
-            .map(|type_| condition(status, type_).is_some());
+            .map(|type_| status.true_condition(type_).is_some());
     for (invalid, what) in [
         (
             complete && failed,
@@ -186,7 +187,8 @@ fn indexes(spec: &JobSpec, status: &JobStatus, errors: &mut ErrorList) {
 }
 
 fn transition(spec: &JobSpec, new: &JobStatus, old: &JobStatus, errors: &mut ErrorList) {
-    let disabled = |type_: &str| condition(old, type_).is_some() && condition(new, type_).is_none();
+    let disabled =
+        |type_: &str| old.true_condition(type_).is_some() && new.true_condition(type_).is_none();
     for (kind, type_) in [
         ("terminal ", "Failed"),
         ("terminal ", "Complete"),

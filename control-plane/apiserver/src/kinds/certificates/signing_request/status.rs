@@ -9,6 +9,7 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use pintle_api::clock::rfc3339;
 use pintle_api::registry::strategy::{Caller, decode, keep};
 use pintle_api::table::format::{object_list, object_text, text};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::{default, each, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::one_of;
@@ -20,12 +21,6 @@ const CONDITIONS: &str = "/status/conditions";
 const CERTIFICATE: &str = "/status/certificate";
 const DECISIONS: [&str; 2] = ["Approved", "Denied"];
 const FINAL: [&str; 3] = ["Approved", "Denied", "Failed"];
-
-fn condition<'a>(object: &'a Object, kind: &str) -> Option<&'a Value> {
-    object_list(object, CONDITIONS)
-        .iter()
-        .find(|condition| condition["type"] == kind)
-}
 
 pub(super) fn prepare_approval(new: &mut Object, old: &Object, caller: Caller<'_>) {
     keep(new, old, "spec");
@@ -39,7 +34,7 @@ pub(super) fn prepare_approval(new: &mut Object, old: &Object, caller: Caller<'_
 pub(super) fn prepare(new: &mut Object, old: &Object, caller: Caller<'_>) {
     for kind in DECISIONS {
         let mut conditions = each(object_entry(&mut new.0, "status"), "conditions");
-        if let Some(Value::Object(decided)) = condition(old, kind)
+        if let Some(Value::Object(decided)) = old.condition(kind)
             && let Some(sent) = conditions.find(|sent| str_of(sent, "type") == kind)
         {
             sent.clone_from(decided);
@@ -95,7 +90,7 @@ pub(super) fn validate_conditions(new: &Object, old: &Object, errors: &mut Error
         }
     }
     for kind in FINAL {
-        if condition(old, kind).is_some() && !seen.contains(kind) {
+        if old.condition(kind).is_some() && !seen.contains(kind) {
             errors.push(FieldError::forbidden(
                 &list,
                 format!("updates may not remove a condition of type {kind:?}"),
@@ -107,7 +102,7 @@ pub(super) fn validate_conditions(new: &Object, old: &Object, errors: &mut Error
 pub(super) fn validate(new: &Object, old: &Object, errors: &mut ErrorList) {
     validate_conditions(new, old, errors);
     for kind in DECISIONS {
-        if condition(new, kind).is_some() && condition(old, kind).is_none() {
+        if new.condition(kind).is_some() && old.condition(kind).is_none() {
             let why = format!("updates may not add a condition of type {kind:?}");
             errors.push(FieldError::forbidden(&Path::new("status.conditions"), why));
         }
@@ -152,9 +147,9 @@ fn certificate_fault(pem: &[u8]) -> Option<String> {
 pub(super) fn summary(object: &Object) -> String {
     let decision = DECISIONS
         .into_iter()
-        .find(|kind| condition(object, kind).is_some());
+        .find(|kind| object.condition(kind).is_some());
     let mut words = vec![decision.unwrap_or("Pending")];
-    words.extend(condition(object, "Failed").map(|_| "Failed"));
+    words.extend(object.condition("Failed").map(|_| "Failed"));
     if !object_text(object, CERTIFICATE).is_empty() {
         words.push("Issued");
     }

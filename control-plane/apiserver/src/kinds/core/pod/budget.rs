@@ -4,6 +4,7 @@
 //! what it allowed, here, so that two of them cannot spend the same disruption.
 
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::status::{Cause, Status};
 use pintle_kube_types::{GroupResource, LabelSelector, Object};
 use serde_json::{Value, json};
@@ -58,7 +59,7 @@ pub(crate) fn ask(budget: &Object, pod: &Object, now: &str) -> Result<Answer, St
             .unwrap_or(0)
     };
     let (healthy, desired) = (number("currentHealthy"), number("desiredHealthy"));
-    if !status::is_ready(pod) {
+    if !pod.is_ready() {
         let always = budget.str_at(&["spec", "unhealthyPodEvictionPolicy"]) == Some("AlwaysAllow");
         if always || (healthy >= desired && desired > 0) {
             return Ok(Answer::Free);
@@ -129,11 +130,8 @@ fn corrupt(name: &str, why: &str, cause: &str) -> Status {
 /// Why nothing is left.
 fn exhausted(budget: &Object, name: &str, healthy: i64, desired: i64) -> String {
     let condition = budget
-        .get_path(&["status", "conditions"])
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten()
-        .find(|condition| condition["type"] == CONDITION && condition["status"] == "False");
+        .condition(CONDITION)
+        .filter(|condition| condition.is_false());
     let text = |field: &str| {
         condition
             .and_then(|condition| condition[field].as_str())

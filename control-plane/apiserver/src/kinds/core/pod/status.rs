@@ -127,13 +127,6 @@ fn put_condition(pod: &mut Object, mut fresh: Value, renewed: bool) {
     pod.set_path(&["status", "conditions"], Value::Array(conditions));
 }
 
-/// Whether the pod serves.
-pub(crate) fn is_ready(pod: &Object) -> bool {
-    items(at(pod, "/status/conditions"))
-        .iter()
-        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use pintle_api::table::cached::Cell;
 use pintle_api::table::format::{NONE, UNKNOWN, object_list, object_text, or, parse_time, text};
 use pintle_api::table::{AGE, NAME, Printer, column, wide};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::object::{Object, pointer};
 use serde_json::{Value, json};
 
@@ -105,19 +106,9 @@ fn readiness_gates(pod: &Object) -> String {
     }
     let met = gates
         .iter()
-        .filter(|gate| condition_is_true(pod, text(gate, "/conditionType")))
+        .filter(|gate| pod.has_condition(text(gate, "/conditionType")))
         .count();
     format!("{met}/{}", gates.len())
-}
-
-fn condition<'a>(pod: &'a Object, type_: &str) -> Option<&'a Value> {
-    object_list(pod, "/status/conditions")
-        .iter()
-        .find(|condition| text(condition, "/type") == type_)
-}
-
-fn condition_is_true(pod: &Object, type_: &str) -> bool {
-    condition(pod, type_).is_some_and(|condition| text(condition, "/status") == "True")
 }
 
 struct Summary {
@@ -151,7 +142,10 @@ impl Restarts {
 fn summarise(pod: &Object) -> Summary {
     let phase = object_text(pod, "/status/phase");
     let mut reason = or(object_text(pod, "/status/reason"), phase).to_owned();
-    if condition(pod, "PodScheduled").is_some_and(|c| text(c, "/reason") == "SchedulingGated") {
+    if pod
+        .condition("PodScheduled")
+        .is_some_and(|c| text(c, "/reason") == "SchedulingGated")
+    {
         "SchedulingGated".clone_into(&mut reason);
     }
 
@@ -201,7 +195,7 @@ fn summarise(pod: &Object) -> Summary {
         break;
     }
 
-    if !initializing || condition_is_true(pod, "Initialized") {
+    if !initializing || pod.has_condition("Initialized") {
         restarts = sidecar_restarts;
         let mut any_running = false;
         for status in object_list(pod, "/status/containerStatuses").iter().rev() {
@@ -219,7 +213,7 @@ fn summarise(pod: &Object) -> Summary {
             }
         }
         if reason == "Completed" && any_running {
-            let ready = condition_is_true(pod, "Ready");
+            let ready = pod.has_condition("Ready");
             if ready { "Running" } else { "NotReady" }.clone_into(&mut reason);
         }
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_kube_types::Quantity;
+use pintle_kube_types::access::prelude::*;
 
 use super::super::zone_of;
 
@@ -173,15 +174,7 @@ fn counts(node: &Node) -> bool {
         && EXCLUDED
             .iter()
             .any(|name| labels.is_some_and(|all| all.contains_key(*name)));
-    let conditions = node
-        .status
-        .as_ref()
-        .and_then(|status| status.conditions.as_ref());
-    let ready = conditions
-        .into_iter()
-        .flatten()
-        .find(|condition| condition.type_ == "Ready");
-    !is_excluded && ready.is_some_and(|ready| ready.status == "True")
+    !is_excluded && node.is_ready()
 }
 
 fn told(node: &Node) -> Told {
