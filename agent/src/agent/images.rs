@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_supervisor::Supervisor;
 use pintle_view::View;
 
@@ -63,7 +64,7 @@ pub(super) fn start_gc(images: ImageStore, view: View, supervisor: &Supervisor) 
 /// resolved it, so the IDs in its status count too.
 fn references(pod: &Pod) -> Vec<String> {
     let status = pod.status.clone().unwrap_or_default();
-    if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+    if pod.has_ended() {
         return Vec::new();
     }
     let resolved = [

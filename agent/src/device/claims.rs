@@ -22,6 +22,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
+use pintle_kube_types::access::is_terminal;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims;
 use pintle_metrics::node::{DRA_CLAIMS, DRA_OPERATIONS};
 use pintle_view::{ControlPlane, RequestError};
@@ -258,7 +260,7 @@ impl Devices {
     /// Keeps a pod from turning terminal while it has claims: the controller would then deallocate them.
     pub fn defer_end(&self, pod: &Pod, status: &mut PodStatus, before: Option<&PodStatus>) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
+        if is_terminal(status.phase.or_zero())
             && terminal_phase(pod).is_none()
             && self.holds_claims(uid)
         {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_fencing::record::{self as fencing, is_protected};
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 use pintle_util::error::chain;
 use pintle_util::sort::Order as _;
@@ -146,7 +147,7 @@ impl Manager {
         self.adopted.contains(uid)
             || status.is_some_and(|status| status.start_time.is_some())
             || pod.metadata.deletion_timestamp.is_some()
-            || is_terminated(pod)
+            || pod.has_ended()
             || self.handles.backends.volumes.manages(uid)
             || record::read(&self.handles.dirs.pod(uid)).1.is_some()
     }
@@ -183,7 +184,7 @@ impl Manager {
         // The API decides which pods still count, so the agent is never stricter than the scheduler.
         let pods = self.handles.cluster.state.pods();
         pods.iter()
-            .filter(|other| !is_terminated(other) && other.metadata.uid != pod.metadata.uid)
+            .filter(|other| !other.has_ended() && other.metadata.uid != pod.metadata.uid)
             .filter_map(|other| self.workers.get(other.metadata.uid.as_ref()?))
             .filter_map(|handle| handle.share.as_ref())
             .collect()
@@ -207,9 +208,4 @@ impl Manager {
         facts.teardown = Teardown::Done;
         Record::open(self.handles.dirs.pod(uid)).keep(pod, &facts)
     }
-}
-
-pub(super) fn is_terminated(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
 }

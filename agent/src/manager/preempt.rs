@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_shim::spec::QosClass;
 use pintle_util::sort::Order as _;
 use pintle_view::pod::key;
 use pintle_view::resources::{pod_request, priority, qos};
 use pintle_view::static_pod::is_static;
 
-use super::admit::is_terminated;
 use super::{Manager, tell};
 use crate::eviction::rank::is_critical;
 use crate::pod::Message;
@@ -60,7 +60,7 @@ impl Manager {
             self.handles.backends.devices.omit_resources(node),
             state.pods(),
         );
-        let running = pods.iter().filter(|it| !is_terminated(it));
+        let running = pods.iter().filter(|it| !it.has_ended());
         let others: Vec<(&Pod, &Share)> = running
             .filter_map(|other| {
                 let handle = self.workers.get(other.metadata.uid.as_ref()?)?;

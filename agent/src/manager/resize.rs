@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::resize;
 use pintle_shim::spec::QosClass;
 use pintle_util::sort::Order as _;
 use pintle_view::resources;
 use pintle_view::resources::allocation::Allocation;
 
-use super::admit::is_terminated;
 use super::{Manager, tell};
 use crate::pod::Message;
 use crate::pod::admission::{self, Share};
@@ -20,7 +20,7 @@ impl Manager {
     pub(super) fn queue_resize(&mut self, pod: &Arc<Pod>) {
         let is_wanted = (self.workers.get(uid(pod))).is_some_and(|it| !it.allocation.matches(pod))
             && pod.metadata.deletion_timestamp.is_none()
-            && !is_terminated(pod)
+            && !pod.has_ended()
             && !is_infeasible(pod);
         let queued = (self.resizes.iter()).position(|it| it.metadata.uid == pod.metadata.uid);
         match (queued, is_wanted) {

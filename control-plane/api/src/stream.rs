@@ -24,6 +24,7 @@ mod remote;
 use std::sync::Arc;
 
 use axum::body::Body;
+use pintle_kube_types::access::is_terminal;
 use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
 use pintle_macros::async_trait;
@@ -92,7 +93,7 @@ fn running_on<'a>(pod: &'a Object, action: &str) -> Result<&'a str, Status> {
         (None, _) => Err(Status::bad_request(format!(
             "pod {name} does not have a host assigned"
         ))),
-        (_, Some(phase @ ("Succeeded" | "Failed"))) => Err(Status::bad_request(format!(
+        (_, Some(phase)) if is_terminal(phase) => Err(Status::bad_request(format!(
             "cannot {action} a completed pod; current phase is {phase}"
         ))),
         (Some(node), _) => Ok(node),

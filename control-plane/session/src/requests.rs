@@ -24,6 +24,8 @@ use pintle_api::auth::graph::requested_audience;
 use pintle_client::{Client, DeleteParams, EventRecorder, Patch};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::Object;
+use pintle_kube_types::access::is_terminal;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::gvk::GroupResource;
 use pintle_kube_types::impact::DISK_ID;
 use pintle_kube_types::nat;
@@ -482,10 +484,8 @@ fn merge_status<T: Codec + Clone + Default>(
 /// (PodScheduled, readiness gates, DisruptionTarget) and the QoS class. A terminal phase is final:
 /// controllers have acted on it, whatever an agent that was unreachable reports later.
 pub(super) fn merge_pod_status(stored: PodStatus, mut reported: PodStatus) -> PodStatus {
-    let is_terminal =
-        |status: &PodStatus| matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    if is_terminal(&stored) {
-        if !is_terminal(&reported) {
+    if is_terminal(stored.phase.or_zero()) {
+        if !is_terminal(reported.phase.or_zero()) {
             return stored;
         }
         reported.phase = stored.phase;

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Namespace, PodTemplateSpec};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, Informer, PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_dns::{self, ClusterDns};
 use pintle_kube_types::{LabelSelector, egress};
 use pintle_util::sort::{CollectTree as _, Order as _};
@@ -35,8 +36,7 @@ struct Subject {
 impl Subject {
     fn of_pod(pod: &PodView) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
-        let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
-        if spec.host_network == Some(true) || matches!(phase, Some("Succeeded" | "Failed")) {
+        if pod.host_network() || pod.has_ended() {
             return None;
         }
         let containers = spec

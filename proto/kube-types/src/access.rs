@@ -16,7 +16,7 @@ pub use condition::{ConditionFields, Conditions};
 pub use container::{ContainerFields, Containers, HostPort};
 pub use meta::{Meta, ObjectExt};
 pub use node::NodeFields;
-pub use pod::{PodFields, VolumeFields};
+pub use pod::{PodFields, VolumeFields, is_terminal};
 pub use workload::{Workload, template_pointer};
 pub use zero::OrZero;
 

@@ -8,6 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use pintle_util::sort::Tree as _;
 use serde_json::Value;
 
+use crate::access::is_terminal;
 use crate::device_claims::{CLASS_PREFIX, EXTENDED_ANNOTATION, extended_name};
 use crate::lookup::{at, entries, items, text};
 use crate::quantity::Format;
@@ -248,7 +249,7 @@ fn compute_usage(pod: &Object, usage: &mut ResourceList) {
 
 /// Whether a pod has succeeded or failed; only `count/pods` still counts it.
 pub fn is_finished(pod: &Object) -> bool {
-    matches!(text(at(pod, "/status/phase")), "Succeeded" | "Failed")
+    is_terminal(text(at(pod, "/status/phase")))
 }
 
 /// The time from which a pod that is stuck terminating, as on a lost node, counts as finished.

@@ -18,6 +18,7 @@ use std::time::SystemTime;
 
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cidr::{index_of, size};
 use pintle_kube_types::node_session::StaleNodes;
 use pintle_util::atomic::{self, Durability};
@@ -83,11 +84,10 @@ impl Listed {
         for pod in pods.iter().filter(|pod| !is_host_network(pod)) {
             let mirrored = static_pod::annotation(pod, static_pod::MIRROR);
             let uid = mirrored.or(pod.metadata.uid.as_deref()).unwrap_or_default();
-            let has_ended = |phase: &str| matches!(phase, "Succeeded" | "Failed");
-            let status = pod.status.iter();
-            let status = status.filter(|it| !it.phase.as_deref().is_some_and(has_ended));
-            let addresses = status.flat_map(|it| &it.pod_ips).flatten();
-            for address in addresses.filter_map(|it| it.ip.parse().ok()) {
+            for address in pod.held_ips() {
+                let IpAddr::V4(address) = address else {
+                    continue;
+                };
                 listed.0.entry(address).or_default().push(uid.to_owned());
             }
         }

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::external;
 use pintle_proto::admin::FlowEnd;
 use pintle_util::sort::Order as _;
@@ -238,9 +239,9 @@ impl Names {
     fn add_pod(&mut self, pod: &Pod) {
         let (metadata, spec) = (&pod.metadata, pod.spec.as_ref());
         let status = pod.status.as_ref();
-        let phase = status.and_then(|status| status.phase.as_deref());
+
         // The address of one that has ended may be another one's.
-        if matches!(phase, Some("Succeeded" | "Failed")) {
+        if pod.has_ended() {
             return;
         }
         let key = format!(

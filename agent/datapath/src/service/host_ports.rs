@@ -11,6 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use k8s_openapi::jiff::Timestamp;
 use pintle_ebpf_abi::{Backend, FROM_PODS, FrontendKey, INSIDE, OUTSIDE};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::external::{Claim, ExternalPort, Field};
 use pintle_util::sort::{CollectTree as _, Tree as _};
 
@@ -67,12 +68,9 @@ pub(super) fn of_other_node(
 /// None before it has an address, and none after it has ended.
 fn host_ports(pod: &Pod) -> Vec<HostPort<'_>> {
     let status = pod.status.as_ref();
-    let has_ended = status
-        .and_then(|status| status.phase.as_deref())
-        .is_some_and(|phase| phase == "Succeeded" || phase == "Failed");
-    let (Some(spec), false) = (&pod.spec, has_ended) else {
+    if pod.has_ended() {
         return Vec::new();
-    };
+    }
     let listed = status.and_then(|status| status.pod_ips.as_deref());
     let listed = listed.into_iter().flatten().map(|ip| &ip.ip);
     let single = status.and_then(|status| status.pod_ip.as_ref());

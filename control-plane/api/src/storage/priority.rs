@@ -1,6 +1,7 @@
 //! Which updates the store accepts on a full disk. Most deletions are a series of updates.
 
 use pintle_kube_types::Object;
+use pintle_kube_types::access::is_terminal;
 use pintle_store::Priority;
 
 use super::value::Encoded;
@@ -28,10 +29,7 @@ fn unblocks_deletion(object: &Object) -> bool {
         // Reclaiming, counting a pod before its finalizer goes, and the Eviction API.
         "PersistentVolume" | "Job" | "PodDisruptionBudget" => true,
         // Eviction by the node.
-        "Pod" => matches!(
-            object.str_at(&["status", "phase"]),
-            Some("Failed" | "Succeeded")
-        ),
+        "Pod" => object.str_at(&["status", "phase"]).is_some_and(is_terminal),
         _ => object
             .get_path(&["spec", "replicas"])
             .is_some_and(|replicas| *replicas == 0),

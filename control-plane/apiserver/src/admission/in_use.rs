@@ -9,6 +9,7 @@ use pintle_api::auth::UserInfo;
 use pintle_api::auth::authorize::Authorizers;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::{Object, Status, device_claims, storage};
 use pintle_macros::async_trait;
@@ -90,9 +91,8 @@ impl ClaimInUse {
         self.0.catch_up().await?;
         for entry in self.0.list("", "pods", old.namespace()) {
             let pod = Pod::from_json(&entry.resident_json()).map_err(Status::internal_error)?;
-            let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
-            if pod.spec.as_ref().is_some_and(|it| it.node_name.is_some())
-                && !matches!(phase, Some("Succeeded" | "Failed"))
+            if !pod.node_name().is_empty()
+                && !pod.has_ended()
                 && storage::pod_claims(&pod).any(|(_, name)| old.name() == Some(&name))
             {
                 let pod = pod.metadata.name.as_deref().unwrap_or_default();

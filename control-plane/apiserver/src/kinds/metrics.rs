@@ -19,6 +19,7 @@ use pintle_api::storage::key;
 use pintle_api::storage::watch::Filter;
 use pintle_api::table::format::{name, object_list, object_text, text};
 use pintle_api::table::{Column, NAME, Printer, column, no_conditions};
+use pintle_kube_types::access::is_terminal;
 use pintle_kube_types::time::format_time;
 use pintle_kube_types::{Object, Quantity, Status};
 use pintle_macros::async_trait;
@@ -129,7 +130,7 @@ fn subject(source: &Resource, entry: Arc<Entry>) -> Option<Subject> {
     } else {
         entry.object_key()
     };
-    if node.is_empty() || matches!(field("status.phase"), "Succeeded" | "Failed") {
+    if node.is_empty() || is_terminal(field("status.phase")) {
         return None;
     }
     let (node, labels) = (node.to_owned(), selectable.labels().collect());

@@ -16,6 +16,7 @@ use k8s_openapi::api::resource::v1::{
     ResourceClaimStatus,
 };
 use pintle_client::{Client, DeleteParams, Informer, PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::{self, ClaimName, FINALIZER, MAX_CONSUMERS};
 use pintle_kube_types::{Status, placement};
 
@@ -39,7 +40,7 @@ pub(super) struct Reservations {
 
 /// Whether a pod uses no device and never will. A node unprepares a pod's claims before it reports the final phase.
 fn is_done(pod: &PodView) -> bool {
-    pods::is_terminal(pod) || (pods::is_terminating(pod) && pods::node_name(pod).is_none())
+    pod.has_ended() || (pods::is_terminating(pod) && pods::node_name(pod).is_none())
 }
 
 fn claim_keys(pod: &PodView) -> Vec<String> {

@@ -94,7 +94,7 @@ impl PodGc {
         let (old, new) = objects::sides(event);
         let Some(pod) = new.or(old) else { return };
         let key = object_key(&pod.metadata);
-        self.count(&key, new.is_some_and(pods::is_terminal));
+        self.count(&key, new.is_some_and(PodView::has_ended));
         let Some(pod) = new else { return };
         match pods::node_name(pod) {
             Some(node) => match self.nodes.get(node) {
@@ -144,7 +144,7 @@ impl PodGc {
     async fn prune(&self) -> Result<(), ReconcileError> {
         let keys = self.finished.lock().clone();
         let mut finished: Vec<_> = keys.iter().filter_map(|key| self.pods.get(key)).collect();
-        finished.retain(|pod| pods::is_terminal(pod));
+        finished.retain(|pod| pod.has_ended());
         for pod in excess(finished, self.threshold.load(Ordering::Relaxed)) {
             tracing::info!(pod = object_key(&pod.metadata), "deleting a finished pod");
             self.delete(&pod).await?;
@@ -167,7 +167,7 @@ impl PodGc {
 
     /// A pod that is taken away from outside ends as Failed, so that its controllers count it so.
     async fn fail(&self, pod: &PodView, cause: Cause) -> Result<(), ReconcileError> {
-        if pods::is_terminal(pod) {
+        if pod.has_ended() {
             return Ok(());
         }
         let mut status = json!({"phase": "Failed"});

@@ -78,11 +78,6 @@ pub(crate) fn phase(pod: &PodView) -> &str {
         .unwrap_or("Pending")
 }
 
-/// Whether the pod has ended for good.
-pub(crate) fn is_terminal(pod: &PodView) -> bool {
-    matches!(phase(pod), "Succeeded" | "Failed")
-}
-
 /// Whether the pod is being deleted.
 pub(crate) fn is_terminating(pod: &PodView) -> bool {
     pod.metadata.deletion_timestamp.is_some()
@@ -90,7 +85,7 @@ pub(crate) fn is_terminating(pod: &PodView) -> bool {
 
 /// Whether the pod counts towards a workload's replicas.
 pub(crate) fn is_active(pod: &PodView) -> bool {
-    !is_terminal(pod) && !is_terminating(pod)
+    !pod.has_ended() && !is_terminating(pod)
 }
 
 /// Since when the pod is ready.

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, EventRecorder, Informer, PodView};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::reachability::is_unreachable;
 use pintle_util::sort::Order as _;
 
@@ -179,7 +180,7 @@ fn subsets(
     let everyone = membership::publishes_not_ready(service);
     let mut by_ports: BTreeMap<Vec<PortKey>, EndpointSubset> = BTreeMap::new();
     for pod in members {
-        if pods::is_terminal(pod) || (pods::is_terminating(pod) && !everyone) {
+        if pod.has_ended() || (pods::is_terminating(pod) && !everyone) {
             continue;
         }
         let Some(address) = membership::address(pod, family(service)) else {

@@ -11,6 +11,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::reachability::is_unreachable;
 use pintle_kube_types::{Status, selector};
 use tokio::sync::Notify;
@@ -243,7 +244,7 @@ impl EndpointSlices {
         let mut groups: BTreeMap<Vec<i32>, plan::Group> = BTreeMap::new();
         let unreachable = membership::Unreachable::of(&self.nodes, members, family);
         for pod in members {
-            if pods::is_terminal(pod) {
+            if pod.has_ended() {
                 continue;
             }
             let Some(address) = membership::address(pod, family) else {

@@ -92,7 +92,7 @@ impl<'a> Unreachable<'a> {
             match nodes.get(name) {
                 Some(node) if is_unreachable(&node) => lost.extend([name]),
                 Some(_) if !has_others => {
-                    let is_active = !pods::is_terminal(pod) && !pods::is_terminating(pod);
+                    let is_active = !pod.has_ended() && !pods::is_terminating(pod);
                     has_others = is_active && address(pod, family).is_some();
                 }
                 _ => {}
@@ -164,7 +164,7 @@ fn view(pod: &PodView) -> impl PartialEq + '_ {
     (
         addresses(pod),
         pod.is_ready(),
-        pods::is_terminal(pod),
+        pod.has_ended(),
         pods::is_terminating(pod),
         pods::node_name(pod),
         spec.and_then(|spec| spec.hostname.as_deref()),

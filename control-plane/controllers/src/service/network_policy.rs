@@ -12,6 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pintle_client::{EventRecorder, Informer, InformerEvent, PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector;
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
@@ -109,7 +110,7 @@ fn selects(wanted: Option<&LabelSelector>, pod: &PodView) -> bool {
     let has_nodes_network = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
     let labels = pod.metadata.labels.as_ref();
     !has_nodes_network
-        && !pods::is_terminal(pod)
+        && !pod.has_ended()
         && wanted.is_none_or(|wanted| selector::matches(wanted, labels))
 }
 

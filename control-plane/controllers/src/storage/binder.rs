@@ -14,6 +14,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, InformerEvent, Kind, PodView, object_key};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::{self, BY_CLAIM};
@@ -118,7 +119,7 @@ impl Binder {
         let users = self.pods.by_index(BY_CLAIM, key);
         users
             .iter()
-            .filter(|pod| pods::node_name(pod).is_none() && !pods::is_terminal(pod))
+            .filter(|pod| pods::node_name(pod).is_none() && !pod.has_ended())
             .map(|pod| objects::name(&pod.metadata).to_owned())
             .collect()
     }

@@ -28,7 +28,7 @@ pub(super) struct ClaimUsage {
 
 /// Whether a pod runs or may still run. A terminating one keeps its volumes until its node reports its end.
 fn needs_volumes(pod: &PodView) -> bool {
-    pods::is_active(pod) || (!pods::is_terminal(pod) && pods::node_name(pod).is_some())
+    pods::is_active(pod) || (!pod.has_ended() && pods::node_name(pod).is_some())
 }
 
 /// The status of a claim's condition.

@@ -128,7 +128,7 @@ impl DaemonSets {
         let node_name = |node: usize| objects::name(&nodes[node].metadata);
         let due = plan.delete.iter().filter_map(|&(node, at)| {
             let pod = &placed[node][at];
-            let is_replaced = slots[node].fit == Fit::Wanted && pods::is_terminal(pod);
+            let is_replaced = slots[node].fit == Fit::Wanted && pod.has_ended();
             (!is_replaced || self.may_replace(&owner, pod, node_name(node)))
                 .then(|| Arc::clone(pod))
         });
@@ -237,7 +237,7 @@ fn by_node(
     for pod in claimed {
         // A deleted pod that has finished holds nothing on its node, whatever finalizers keep it.
         if let Some(node) = placement::target(pod)
-            && !(pods::is_terminating(pod) && pods::is_terminal(pod))
+            && !(pods::is_terminating(pod) && pod.has_ended())
         {
             targets.entry(node).or_default().push(Arc::clone(pod));
         }

@@ -11,6 +11,7 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, Repli
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, PodView, object_key};
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{hash, selector};
 use pintle_util::sort::Order as _;
 
@@ -18,7 +19,7 @@ use crate::runtime::adoption::{self, Owner};
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner, pods, writes};
+use crate::runtime::{objects, owner, writes};
 
 mod revision;
 pub(super) mod rolling;
@@ -262,7 +263,7 @@ impl Deployments {
                     .pods
                     .by_owner(objects::uid(&rs.metadata))
                     .iter()
-                    .any(|pod| !pods::is_terminal(pod))
+                    .any(|pod| !pod.has_ended())
         })
     }
 

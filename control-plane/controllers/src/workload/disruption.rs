@@ -372,7 +372,7 @@ fn stale_in(pod: &PodView, now: Timestamp) -> Option<Duration> {
     if target.status != "True"
         || target.reason.as_deref() == Some("TerminationByKubelet")
         || pods::is_terminating(pod)
-        || pods::is_terminal(pod)
+        || pod.has_ended()
     {
         return None;
     }

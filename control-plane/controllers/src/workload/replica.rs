@@ -37,7 +37,7 @@ impl Replica {
     pub(super) fn of(pod: &PodView, newest: &str, min_ready: i32, now: Timestamp) -> Self {
         let state = if pods::is_terminating(pod) {
             State::Terminating
-        } else if pods::is_terminal(pod) {
+        } else if pod.has_ended() {
             State::Finished
         } else if pods::until_available(pod, min_ready, now) == Some(Duration::ZERO) {
             State::Available

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Informer, PodView};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 
 use crate::runtime::adoption::Owner;
 use crate::runtime::clock::Clock;
@@ -66,8 +67,7 @@ impl<K: Replicated> Replicas<K> {
             // The counts would be outdated, and a pod event follows.
             return Ok(());
         }
-        let selects =
-            |pod: &PodView| (!pods::is_terminal(pod)).then(|| object.selects(&pod.metadata));
+        let selects = |pod: &PodView| (!pod.has_ended()).then(|| object.selects(&pod.metadata));
         let claimed = self.control.claim(&owner, &selects, None).await?;
         let (active, terminating): (Vec<_>, Vec<_>) =
             claimed.into_iter().partition(|pod| pods::is_active(pod));

@@ -19,6 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::pod::PodMeta;
 use pintle_client::{Informer, InformerEvent, Patch, PodView};
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{RESTORED_REVISION, annotation};
 use pintle_kube_types::{Status, selector};
 use pintle_util::sort::CollectTree as _;
@@ -220,7 +221,7 @@ impl StatefulSets {
         let mut delete = Vec::new();
         for ordinal in plan.delete {
             let pod = &set.pods[&ordinal];
-            if pods::is_terminal(pod)
+            if pod.has_ended()
                 && set.goal.ordinals.contains(&ordinal)
                 && let Some(wait) =
                     self.backoff

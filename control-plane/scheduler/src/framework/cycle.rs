@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 use tokio::time::Instant;
 
@@ -115,7 +116,7 @@ impl Framework {
     fn set_pod(&mut self, pod: Arc<PodView>, policy: MaybePolicy<'_>) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let status = pod.status.as_ref();
-        if let Some("Succeeded" | "Failed") = status.and_then(|it| it.phase.as_deref()) {
+        if pod.has_ended() {
             return self.forget(uid);
         }
         if crate::pod::node_name(&pod).is_some() {

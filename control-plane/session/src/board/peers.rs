@@ -132,9 +132,9 @@ fn pod(pod: &PodView) -> Option<Bytes> {
     if addresses.is_empty() {
         addresses.extend(status.pod_ip.as_deref());
     }
-    let has_ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+
     let lacks_network = pod.condition_status("PodReadyToStartContainers") == "False";
-    if addresses.is_empty() || has_ended || lacks_network || spec.host_network == Some(true) {
+    if addresses.is_empty() || pod.has_ended() || lacks_network || spec.host_network == Some(true) {
         return None;
     }
     let init = spec.init_containers.iter().flatten();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Secret;
 use pintle_client::{Cached, Informer, PodView};
+use pintle_kube_types::access::prelude::*;
 
 /// The references of its containers and `image` volumes.
 pub(super) fn images(pod: &PodView) -> impl Iterator<Item = &str> {
@@ -29,10 +30,7 @@ pub(super) fn is_mirror(pod: &PodView) -> bool {
 
 /// Whether `node` may still start a container of the pod.
 pub(super) fn is_active_on(pod: &PodView, node: &str) -> bool {
-    let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
-    pod.spec.as_ref().and_then(|it| it.node_name.as_deref()) == Some(node)
-        && !matches!(phase, Some("Succeeded" | "Failed"))
-        && !is_mirror(pod)
+    pod.node_name() == node && !pod.has_ended() && !is_mirror(pod)
 }
 
 /// Those of its `imagePullSecrets` that exist.

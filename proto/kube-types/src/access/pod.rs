@@ -12,6 +12,11 @@ use super::Meta;
 use super::meta::forward;
 use crate::selector::Labels;
 
+/// Whether a pod with this `status.phase` has ended, which is final.
+pub fn is_terminal(phase: &str) -> bool {
+    matches!(phase, "Succeeded" | "Failed")
+}
+
 /// The fields of a pod that both nodes and the control plane read.
 pub trait PodFields {
     /// An item of `spec.volumes`.
@@ -46,7 +51,7 @@ pub trait PodFields {
 
     /// Whether it has succeeded or failed, which is final.
     fn has_ended(&self) -> bool {
-        matches!(self.phase(), "Succeeded" | "Failed")
+        is_terminal(self.phase())
     }
 
     /// The addresses that it holds. A pod that has ended has released those in its status.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use netlink_packet_route::route::{RouteAddress, RouteAttribute};
+use pintle_kube_types::access::prelude::*;
 use pintle_util::atomic::{self, Durability};
 use pintle_view::pod::{key, volumes};
 use pintle_view::resources::all_containers;
@@ -158,11 +159,7 @@ impl Secondary {
         if !list.plugins.is_empty() {
             return Ok(Some(list));
         }
-        let is_running = |it: &Pod| {
-            let phase = it.status.as_ref().and_then(|it| it.phase.as_deref());
-            it.metadata.deletion_timestamp.is_none()
-                && !matches!(phase, Some("Succeeded" | "Failed"))
-        };
+        let is_running = |pod: &Pod| !pod.is_deleting() && !pod.has_ended();
         let mut others = others().into_iter();
         match others.find(|it| is_installer(it, path) && is_running(it)) {
             Some(it) if self.first_wait.get_or_init(Instant::now).elapsed() < INSTALLER_TIMEOUT => {

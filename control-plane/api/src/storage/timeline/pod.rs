@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use pintle_kube_types::access::is_terminal;
 use serde::Deserialize;
 
 use super::{Step, push_bounded};
@@ -95,7 +96,7 @@ impl PodSteps {
         let conditions: Conditions<'_> =
             serde_json::from_slice(conditions.unwrap_or(b"[]")).ok()?;
         let is_ready = conditions.is_ready();
-        let is_finished = matches!(&*phase, "Succeeded" | "Failed");
+        let is_finished = is_terminal(&phase);
         let is_deleting = deleted.is_some_and(|it| it != b"null");
         let mut steps = self.clone();
         steps.bound.reach(!node.is_empty(), commit);

@@ -68,7 +68,7 @@ fn needed_on(pod: &PodView) -> Option<&str> {
             state.is_none_or(|state| state.terminated.is_none() && state.waiting.is_none())
         })
     };
-    let needs = !pods::is_terminal(pod) && (!pods::is_terminating(pod) || runs());
+    let needs = !pod.has_ended() && (!pods::is_terminating(pod) || runs());
     pods::node_name(pod).filter(|_| needs)
 }
 

@@ -66,10 +66,10 @@ pub(super) fn plan(
         .collect();
     status.active = nonzero(count(active.iter()));
     status.ready = Some(count(active.iter().filter(|pod| pod.is_ready())));
-    status.terminating =
-        Some(count(pods.iter().filter(|pod| {
-            pods::is_terminating(pod) && !pods::is_terminal(pod)
-        })));
+    status.terminating = Some(count(
+        pods.iter()
+            .filter(|pod| pods::is_terminating(pod) && !pod.has_ended()),
+    ));
     if is_indexed(spec) {
         // The API lets the counter fall only while the Job is elastic.
         let least = status
@@ -276,7 +276,7 @@ impl Planner<'_> {
                 .delete
                 .extend(self.active.iter().take(BURST).cloned());
         }
-        if !tally.tracked.is_empty() || !self.pods.iter().all(|pod| pods::is_terminal(pod)) {
+        if !tally.tracked.is_empty() || !self.pods.iter().all(|pod| pod.has_ended()) {
             return;
         }
         let start = self.plan.status.start_time.get_or_insert(Time(self.now)).0;
@@ -357,9 +357,10 @@ impl Planner<'_> {
             self.plan.create = vec![template; missing.min(BURST)];
             return;
         }
-        let running = self.pods.iter().filter(|pod| {
-            pods::is_active(pod) || (awaits_termination(spec) && !pods::is_terminal(pod))
-        });
+        let running = self
+            .pods
+            .iter()
+            .filter(|pod| pods::is_active(pod) || (awaits_termination(spec) && !pod.has_ended()));
         let running: IndexSet = running
             .filter_map(|pod| indexed::index(spec, pod))
             .collect();

@@ -9,7 +9,6 @@ use pintle_kube_types::job::IndexSet;
 
 use super::backoff::{containers, terminated};
 use super::gang;
-use crate::runtime::pods;
 
 /// What a pod's failure means for its Job.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,10 +82,7 @@ pub(super) fn restarts_exceed(spec: &JobSpec, pods: &[Arc<PodView>], limit: i32)
         .spec
         .as_ref()
         .and_then(|pod| pod.restart_policy.as_deref());
-    let running = pods
-        .iter()
-        .map(Arc::as_ref)
-        .filter(|pod| !pods::is_terminal(pod));
+    let running = pods.iter().map(Arc::as_ref).filter(|pod| !pod.has_ended());
     let restarts = running
         .flat_map(containers)
         .map(|container| container.restart_count);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{JobSpec, JobStatus};
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::job::{IndexSet, is_indexed};
 use pintle_util::sort::Order as _;
 
@@ -86,9 +87,7 @@ impl<'a> Tally<'a> {
             let (uid, index) = (objects::uid(&pod.metadata), indexed::index(spec, pod));
             let outcome = if pods::phase(pod) == "Succeeded" && !failed.contains(uid) {
                 Outcome::Succeeded
-            } else if pods::is_terminal(pod)
-                || (pods::is_terminating(pod) && !awaits_termination(spec))
-            {
+            } else if pod.has_ended() || (pods::is_terminating(pod) && !awaits_termination(spec)) {
                 Outcome::Failed(policy::on_failure(spec, pod))
             } else {
                 Outcome::Running

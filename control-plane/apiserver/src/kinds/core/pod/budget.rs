@@ -4,6 +4,7 @@
 //! what it allowed, here, so that two of them cannot spend the same disruption.
 
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::is_terminal;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::status::{Cause, Status};
 use pintle_kube_types::{GroupResource, LabelSelector, Object};
@@ -35,10 +36,8 @@ pub(crate) fn covers(budget: &Object, pod: &Object) -> bool {
 /// Whether a pod goes without asking its budget: it serves nothing yet, or not any more.
 pub(crate) fn need_not_ask(pod: &Object) -> bool {
     pod.deletion_timestamp().is_some()
-        || matches!(
-            pod.str_at(&["status", "phase"]),
-            Some("Succeeded" | "Failed" | "Pending")
-        )
+        || (pod.str_at(&["status", "phase"]))
+            .is_some_and(|phase| phase == "Pending" || is_terminal(phase))
 }
 
 /// What a budget answers to the eviction of a pod it covers.

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use pintle_api::clock::rfc3339;
 use pintle_api::registry::strategy::keep_metadata;
 use pintle_kube_types::Object;
+use pintle_kube_types::access::is_terminal;
 use pintle_kube_types::defaults::{align_list, object_at};
 use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::qos::QosClass;
@@ -53,10 +54,7 @@ pub(crate) fn qos_class(pod: &Object) -> &'static str {
 /// How long a pod may take to end, given what the request says.
 pub(crate) fn grace_period(pod: &Object, requested: Option<i64>) -> i64 {
     let unscheduled = pod.str_at(&["spec", "nodeName"]).is_none_or(str::is_empty);
-    let finished = matches!(
-        pod.str_at(&["status", "phase"]),
-        Some("Succeeded" | "Failed")
-    );
+    let finished = pod.str_at(&["status", "phase"]).is_some_and(is_terminal);
     if unscheduled || finished {
         return 0;
     }

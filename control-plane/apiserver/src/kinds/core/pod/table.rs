@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use pintle_api::table::cached::Cell;
 use pintle_api::table::format::{NONE, UNKNOWN, object_list, object_text, or, parse_time, text};
 use pintle_api::table::{AGE, NAME, Printer, column, wide};
+use pintle_kube_types::access::is_terminal;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::object::{Object, pointer};
 use serde_json::{Value, json};
@@ -221,7 +222,7 @@ fn summarise(pod: &Object) -> Summary {
     if pod.deletion_timestamp().is_some() {
         if object_text(pod, "/status/reason") == "NodeLost" {
             "Unknown".clone_into(&mut reason);
-        } else if !matches!(phase, "Succeeded" | "Failed") {
+        } else if !is_terminal(phase) {
             "Terminating".clone_into(&mut reason);
         }
     }

@@ -1,6 +1,7 @@
 //! Plans applied to a simulated cluster whose controller can crash between any two writes.
 
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
@@ -58,7 +59,7 @@ impl World {
             self.pods.push(Arc::new(PodView::of(&pod).unwrap()));
         }
         self.pods
-            .retain(|pod| finalizer::is_set(pod) || !pods::is_terminal(pod));
+            .retain(|pod| finalizer::is_set(pod) || !pod.has_ended());
         plan.wake
     }
 
@@ -231,8 +232,8 @@ proptest! {
         for (writes, position, code) in steps.into_iter().chain([(usize::MAX, 0, 0); 30]) {
             world.sync(writes);
             world.advance(600);
-            prop_assert!(count(world.pods.iter().filter(|pod| !pods::is_terminal(pod))) <= parallelism);
-            match world.pods.get(position).filter(|pod| !pods::is_terminal(pod)).cloned() {
+            prop_assert!(count(world.pods.iter().filter(|pod| !pod.has_ended())) <= parallelism);
+            match world.pods.get(position).filter(|pod| !pod.has_ended()).cloned() {
                 Some(pod) if code == 3 => world.delete(&pod),
                 Some(pod) => {
                     exits.push((indexed::index(&world.spec, &pod), code));
