@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use pintle_cri::{Host, HostError, PodInfo, Server, v1};
 use pintle_datapath::network::PodRequest;
 use pintle_datapath::reconcile::Networking;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::networks::{self, DEFAULT_NETWORK, NETWORKS};
 use pintle_macros::async_trait;
 use pintle_supervisor::Supervisor;
@@ -223,7 +224,7 @@ impl Host for Node {
     fn pod(&self, uid: &str) -> Option<PodInfo> {
         let pod = self.table.get(uid)?.pod;
         let ips = pod.status.iter().flat_map(|it| &it.pod_ips).flatten();
-        let regular = pintle_view::resources::all_containers(&pod);
+        let regular = pod.all_containers();
         let regular = regular.map(|it| (&it.name, &it.security_context));
         let ephemeral = pod.spec.iter().flat_map(|it| &it.ephemeral_containers);
         let ephemeral = ephemeral

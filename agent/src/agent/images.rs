@@ -80,14 +80,7 @@ fn references(pod: &Pod) -> Vec<String> {
     });
     let volumes = (pod.spec.iter().flat_map(|spec| &spec.volumes).flatten())
         .filter_map(|volume| volume.image.as_ref()?.reference.clone());
-    pod.spec
-        .iter()
-        .flat_map(|spec| {
-            spec.init_containers
-                .iter()
-                .flatten()
-                .chain(&spec.containers)
-        })
+    pod.all_containers()
         .filter_map(|container| container.image.clone())
         .chain(volumes)
         .chain(resolved)

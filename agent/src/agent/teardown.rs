@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::error::chain;
 use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterState;
 use pintle_view::pod::{is_host_network, termination_grace};
-use pintle_view::resources::{all_containers, priority};
+use pintle_view::resources::priority;
 use pintle_volumes::VolumeError;
 use pintle_volumes::freeze::Freezer;
 use pintle_volumes::iscsi::Iscsi;
@@ -155,9 +156,8 @@ impl Node<'_> {
         let mut ordinary = sandbox.map_or_default(|it| it.containers);
         ordinary.retain(|it| it.state == ContainerStatus::Running);
         let (pod, mut sidecars) = (self.pod(uid).unwrap_or_default(), Vec::new());
-        let init = pod.spec.as_ref().and_then(|it| it.init_containers.as_ref());
-        for spec in init.into_iter().flatten().rev() {
-            if spec.restart_policy.as_deref() == Some("Always") {
+        for spec in pod.init_containers().iter().rev() {
+            if spec.is_sidecar() {
                 sidecars.extend(ordinary.extract_if(.., |it| it.name == spec.name));
             }
         }
@@ -194,7 +194,7 @@ impl Node<'_> {
 
     /// Runs a container's preStop hook, if it has one. As in a deletion, a failure does not keep the container running.
     async fn pre_stop(&self, pod: &Pod, uid: &str, container: &ContainerState) {
-        let Some(spec) = all_containers(pod).find(|it| it.name == container.name) else {
+        let Some(spec) = pod.all_containers().find(|it| it.name == container.name) else {
             return;
         };
         let Some(hook) = spec.lifecycle.as_ref().and_then(|it| it.pre_stop.as_ref()) else {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Quantity, resource_list};
 use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
@@ -76,9 +77,9 @@ pub(super) struct Request {
 /// A pod's requests by extended resource, in the order in which its containers start. Without those that a claim serves.
 pub(super) fn requests(pod: &Pod) -> BTreeMap<String, Vec<Request>> {
     let mut requests: BTreeMap<String, Vec<Request>> = BTreeMap::new();
-    let init = pod.spec.iter().flat_map(|it| &it.init_containers).flatten();
-    let init = init.map(|it| (it, it.restart_policy.as_deref() != Some("Always")));
-    let regular = pod.spec.iter().flat_map(|it| &it.containers);
+    let init = pod.init_containers().iter();
+    let init = init.map(|it| (it, !it.is_sidecar()));
+    let regular = pod.app_containers().iter();
     for (container, is_transient) in init.chain(regular.map(|it| (it, false))) {
         let limits = container
             .resources

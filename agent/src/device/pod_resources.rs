@@ -1,5 +1,6 @@
 //! The pod resources API, by which monitoring agents learn which container has which device.
 
+use pintle_kube_types::access::prelude::*;
 use pintle_macros::async_trait;
 use pintle_proto::podresources::pod_resources_lister_server::PodResourcesLister;
 use pintle_proto::podresources::{
@@ -41,11 +42,9 @@ impl Lister {
         let ledger = self.devices.0.ledger.borrow();
         let claims = self.devices.0.claims.borrow();
         let describe = |entry: &PodEntry| {
-            let spec = entry.pod.spec.as_ref();
-            let init = spec.iter().flat_map(|it| &it.init_containers).flatten();
-            let sidecars = init.filter(|it| it.restart_policy.as_deref() == Some("Always"));
-            let regular = spec.iter().flat_map(|it| &it.containers);
-            let containers = sidecars.chain(regular).map(|container| {
+            let init = entry.pod.init_containers().iter();
+            let sidecars = init.filter(|container| container.is_sidecar());
+            let containers = sidecars.chain(entry.pod.app_containers()).map(|container| {
                 let grants = ledger.of(entry.uid()).iter();
                 let grants = grants.filter(|it| it.container == container.name);
                 ContainerResources {

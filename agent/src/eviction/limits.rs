@@ -3,6 +3,7 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::quantity::Quantity;
 use pintle_reason as reason;
 use pintle_view::resources;
@@ -52,7 +53,7 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<(&'static str, String)> {
     // `containerEphemeralStorageLimitEviction`: only the pod's limit applies to a regular init container.
     let is_init = |name: &str| {
         let mut all = spec.init_containers.iter().flatten();
-        all.any(|it| it.name == name && it.restart_policy.as_deref() != Some("Always"))
+        all.any(|it| it.name == name && !it.is_sidecar())
     };
     let mut containers = of_containers(pod).filter(|(name, _)| !is_init(name));
     let (name, limit) = containers.find(|(name, it)| is_above(usage.containers.get(*name), it))?;
@@ -72,7 +73,7 @@ fn of_volumes(pod: &Pod) -> impl Iterator<Item = (&str, Quantity)> {
 }
 
 fn of_containers(pod: &Pod) -> impl Iterator<Item = (&str, Quantity)> {
-    resources::all_containers(pod).filter_map(|container| {
+    pod.all_containers().filter_map(|container| {
         let limit = resources::limit(container.resources.as_ref(), Resource::Storage.name());
         Some((container.name.as_str(), positive(limit)?))
     })

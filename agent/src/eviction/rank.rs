@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements, Taint};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::placement::tolerates;
 use pintle_kube_types::quantity::Quantity;
 use pintle_reason::{LOW_ON, NODE_CONDITIONS, WAS_USING};
@@ -124,7 +125,7 @@ pub fn notice(breach: &Breach, pod: &Pod, usage: Option<&Usage>) -> Notice {
         annotations.extend([("offending_pod", offender), ("offending_pod_usage", used)]);
     }
     let has_requests = matches!(resource, Resource::Memory | Resource::Storage);
-    let offenders = resources::all_containers(pod).filter_map(|it| {
+    let offenders = pod.all_containers().filter_map(|it| {
         let used = resource.quantity(*usage.containers.get(&it.name)?);
         let request = request(it.resources.as_ref()).unwrap_or_default();
         (has_requests && used > request).then(|| blame("Container", &it.name, used, request))

@@ -13,6 +13,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_util::error::chain;
 use pintle_view::resources::{self, NodeResources};
 use pintle_view::{Announcement, EventSink, Rollback};
@@ -110,7 +111,7 @@ impl MemoryLimits {
 
 fn has_limit(pod: &Pod) -> bool {
     let shared = pod.spec.as_ref().and_then(|it| it.resources.as_ref());
-    resources::all_containers(pod)
+    pod.all_containers()
         .any(|it| resources::effective_limit(shared, it.resources.as_ref(), "memory").is_some())
 }
 
@@ -187,7 +188,7 @@ impl Sampler {
                 continue;
             }
             // An ephemeral container has only the pod's limit.
-            let spec = resources::all_containers(pod).find(|it| it.name == container.name);
+            let spec = pod.all_containers().find(|it| it.name == container.name);
             let own = spec.map_or_default(|it| plan.container(it).cgroup);
             let (recorded, swap) = (
                 CgroupTree::recorded_limit(&cgroup),

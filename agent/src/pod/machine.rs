@@ -36,6 +36,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Probe};
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::backoff::Backoff;
 use pintle_view::{Announcement, clock};
 use sha2::{Digest, Sha256};
@@ -201,7 +202,7 @@ impl Machine {
         };
         let mut roles = Vec::new();
         for container in spec.init_containers.iter().flatten() {
-            let sidecar = container.restart_policy.as_deref() == Some("Always");
+            let sidecar = container.is_sidecar();
             roles.push(if sidecar { Role::Sidecar } else { Role::Init });
             self.specs.push(container.clone());
         }

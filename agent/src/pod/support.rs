@@ -8,8 +8,8 @@ mod tests;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason::UNSUPPORTED;
-use pintle_view::resources::all_containers;
 
 /// A field that is set and cannot be honoured.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +40,9 @@ pub fn check(pod: &Pod) -> Result<(), Unsupported> {
     };
     refuse(
         spec.host_users == Some(false)
-            && all_containers(pod).any(|container| any(container.volume_devices.as_ref())),
+            && pod
+                .all_containers()
+                .any(|container| any(container.volume_devices.as_ref())),
         "volumeDevices",
         "the pod has hostUsers: false",
     )?;

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::jiff::Timestamp;
-use pintle_view::resources::{all_containers, ephemeral_containers};
+use pintle_kube_types::access::prelude::*;
+use pintle_view::resources::ephemeral_containers;
 
 use super::{Backends, Directories};
 use crate::pod::machine::{Observed, ObservedContainer, Termination};
@@ -32,7 +33,7 @@ pub(super) fn observe(backends: &Backends, dirs: &Directories, pod: &Pod) -> Obs
         return Observed::default();
     };
     let ephemeral: Vec<Container> = ephemeral_containers(pod).collect();
-    let spec_of = |name: &str| (all_containers(pod).chain(&ephemeral)).find(|it| it.name == name);
+    let spec_of = |name: &str| (pod.all_containers().chain(&ephemeral)).find(|it| it.name == name);
     let containers = state
         .containers
         .iter()

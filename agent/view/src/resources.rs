@@ -78,16 +78,6 @@ pub fn request<'a>(
     amount(resources.requests.as_ref(), name).or_else(|| amount(resources.limits.as_ref(), name))
 }
 
-/// A pod's init containers and containers.
-pub fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
-    pod.spec.iter().flat_map(|spec| {
-        spec.init_containers
-            .iter()
-            .flatten()
-            .chain(&spec.containers)
-    })
-}
-
 /// A pod's ephemeral containers, which have the fields of a Container and one more.
 pub fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = Container> {
     let list = pod.spec.iter().flat_map(|spec| &spec.ephemeral_containers);

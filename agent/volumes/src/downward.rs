@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use k8s_openapi::api::core::v1::{Container, ObjectFieldSelector, Pod, ResourceFieldSelector};
 use pintle_host::budget::{Budget, Exceeded};
+use pintle_kube_types::access::prelude::*;
 use pintle_view::resources;
 use regex::Regex;
 
@@ -133,7 +134,7 @@ pub fn resource_value(
     let container = match field.container_name.as_deref() {
         None | Some("") => own,
         Some(name) if name == own.name => own,
-        Some(name) => (resources::all_containers(pod).find(|it| it.name == name))
+        Some(name) => (pod.all_containers().find(|it| it.name == name))
             .ok_or_else(|| DownwardError::NoContainer(name.to_owned()))?,
     };
     let plan = resources::plan(pod, &downward.node);

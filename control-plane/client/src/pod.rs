@@ -272,13 +272,6 @@ impl PodView {
     }
 }
 
-impl ContainerView {
-    /// Whether an init container keeps running beside the later containers.
-    pub fn is_sidecar(&self) -> bool {
-        self.restart_policy.as_deref() == Some("Always")
-    }
-}
-
 impl Cacheable for PodView {
     fn decode(body: Body) -> serde_json::Result<Self> {
         #[derive(Deserialize)]

@@ -39,10 +39,7 @@ impl Subject {
         if pod.host_network() || pod.has_ended() {
             return None;
         }
-        let containers = spec
-            .containers
-            .iter()
-            .chain(spec.init_containers.iter().flatten());
+        let containers = spec.all_containers();
         let mut variables = containers.flat_map(|it| it.env.iter().flatten());
         let knows_host = variables.any(|variable| {
             let field = variable

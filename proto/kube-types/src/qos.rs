@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use serde_json::Value;
 
 use crate::Quantity;
+use crate::access::prelude::*;
 use crate::lookup::{entries, items};
 
 const RESOURCES: [&str; 2] = ["cpu", "memory"];
@@ -34,11 +35,7 @@ impl QosClass {
         if lists.any(|list| !list.is_empty()) {
             return Self::classify(amounts(spec.resources.as_ref()));
         }
-        let containers = spec
-            .init_containers
-            .iter()
-            .flatten()
-            .chain(&spec.containers);
+        let containers = spec.all_containers();
         Self::classify(containers.flat_map(|it| amounts(it.resources.as_ref())))
     }
 

@@ -7,6 +7,7 @@ use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use crate::Quantity;
+use crate::access::prelude::*;
 use crate::lookup::{entries, items, text};
 
 /// Quantities by resource name.
@@ -121,12 +122,7 @@ pub fn container_total(spec: &Value, of: impl Fn(&Value) -> ResourceList) -> Res
 /// The same for a typed spec.
 pub fn typed_container_total<A: Amount>(spec: &PodSpec, of: impl Fn(&Container) -> A) -> A {
     let init = spec.init_containers.as_deref().unwrap_or_default();
-    peak(init, &spec.containers, is_sidecar, of)
-}
-
-/// Whether an init container keeps running beside the later containers.
-pub fn is_sidecar(container: &Container) -> bool {
-    container.restart_policy.as_deref() == Some("Always")
+    peak(init, &spec.containers, Container::is_sidecar, of)
 }
 
 /// The same for containers of any type. Each init container runs alone with the sidecars that were started before it.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::PodSpec;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::networks;
 use pintle_reason::INVALID_ANNOTATION;
 
@@ -63,11 +64,7 @@ pub(super) fn is_multihomed(annotations: &BTreeMap<String, String>) -> bool {
 
 /// Whether a container asks for the capability that installing such rules needs.
 fn adds_net_admin(spec: &PodSpec) -> bool {
-    let containers = spec
-        .init_containers
-        .iter()
-        .flatten()
-        .chain(&spec.containers);
+    let containers = spec.all_containers();
     containers
         .filter_map(|it| {
             it.security_context

@@ -78,11 +78,7 @@ fn host_ports(pod: &Pod) -> Vec<HostPort<'_>> {
         .chain(single)
         .filter_map(|ip| ip.parse().ok())
         .collect_tree();
-    let containers = spec
-        .init_containers
-        .iter()
-        .flatten()
-        .chain(&spec.containers);
+    let containers = spec.all_containers();
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     let at_each = |port| {
         let pods = addresses.iter();

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::resource::v1::ResourceClaim;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::{self, ClaimName};
 use pintle_kube_types::placement;
 use pintle_util::sort::CollectTree as _;
 use pintle_view::ControlPlane;
-use pintle_view::resources::all_containers;
 
 use super::records::extended_entry;
 use super::{ClaimError, Record};
@@ -41,7 +41,9 @@ fn references(pod: &Pod) -> Result<Vec<Reference<'_>>, ClaimError> {
         if name == ClaimName::Pending {
             return Err(ClaimError::NotCreated(entry.name.clone()));
         }
-        let uses = all_containers(pod).filter_map(|it| it.resources.as_ref()?.claims.as_ref());
+        let uses = pod
+            .all_containers()
+            .filter_map(|it| it.resources.as_ref()?.claims.as_ref());
         let uses = uses.flatten().filter(|it| it.name == entry.name);
         references.extend(name.get().map(|name| Reference {
             name,

@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_runtime::ProfileLoader;
 use pintle_util::error::chain;
 use tokio::io::AsyncWriteExt;
@@ -89,7 +90,7 @@ pub(super) fn requested<'a>(
 }
 
 pub(super) fn admit(pod: &Pod, is_enabled: bool) -> Result<(), AppArmorError> {
-    for container in pintle_view::resources::all_containers(pod) {
+    for container in pod.all_containers() {
         let profile = requested(pod, container)?;
         if !is_enabled && profile.is_some_and(|it| it != Profile::Unconfined) {
             return Err(AppArmorError::Disabled);

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use pintle_kube_types::Quantity;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
-use crate::resources::{all_containers, limit, request};
+use crate::resources::{limit, request};
 
 /// The resources that a resize can change.
 pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
@@ -28,8 +29,9 @@ pub struct Allocation {
 impl Allocation {
     /// What a pod's spec asks for.
     pub fn desired(pod: &Pod) -> Self {
-        let containers =
-            all_containers(pod).filter_map(|it| Some((it.name.clone(), it.resources.clone()?)));
+        let containers = pod
+            .all_containers()
+            .filter_map(|it| Some((it.name.clone(), it.resources.clone()?)));
         Self {
             pod: pod.spec.as_ref().and_then(|spec| spec.resources.clone()),
             containers: containers.collect_tree(),
@@ -55,7 +57,8 @@ impl Allocation {
     pub fn matches(&self, pod: &Pod) -> bool {
         let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
         is_same(self.pod.as_ref(), pod_level)
-            && all_containers(pod)
+            && pod
+                .all_containers()
                 .all(|it| is_same(self.containers.get(&it.name), it.resources.as_ref()))
     }
 

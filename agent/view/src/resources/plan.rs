@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use pintle_kube_types::access::prelude::*;
 use pintle_shim::spec::{QosClass, Resources};
 use pintle_util::sort::CollectTree as _;
 
 use super::{
-    CRITICAL_PRIORITY, HugePages, NODE_CRITICAL_PRIORITY, PERIOD, all_containers, amount, limit,
-    milli, page_size, pod_amount, priority, qos, quota, request, shares, whole,
+    CRITICAL_PRIORITY, HugePages, NODE_CRITICAL_PRIORITY, PERIOD, amount, limit, milli, page_size,
+    pod_amount, priority, qos, quota, request, shares, whole,
 };
 
 const CPU: &str = "cpu";
@@ -75,7 +76,7 @@ pub fn plan<'a>(pod: &'a Pod, node: &NodeResources) -> Plan<'a> {
         _ => total_request(pod, CPU),
     };
     let claimed = pod_amount(pod, None, request, MEMORY, whole).unwrap_or_default();
-    let containers = all_containers(pod).count().max(1) as u64;
+    let containers = pod.all_containers().count().max(1) as u64;
     let regular = pod.spec.iter().flat_map(|spec| &spec.containers);
     let requests = regular.map(|it| requested(it.resources.as_ref(), MEMORY));
     Plan {
@@ -115,7 +116,7 @@ impl Plan<'_> {
 
     /// The hugetlb limits of the pod's cgroup (`HugePageLimits`).
     pub fn huge_pages(&self) -> HugePages {
-        let levels = all_containers(self.pod).map(|it| it.resources.as_ref());
+        let levels = self.pod.all_containers().map(|it| it.resources.as_ref());
         let names = huge_page_names(levels.chain([self.pod_level])).into_iter();
         (names.map(|(size, name)| (size, total_request(self.pod, name)))).collect_tree()
     }
@@ -247,7 +248,9 @@ fn total_request(pod: &Pod, name: &str) -> u64 {
 /// `PodLimits`, if the pod has a limit of its own or every container has one, init containers included.
 fn total_limit(pod: &Pod, name: &str) -> Option<u64> {
     let is_declared = limited(pod_level(pod), name).is_some()
-        || all_containers(pod).all(|it| limited(it.resources.as_ref(), name).is_some());
+        || pod
+            .all_containers()
+            .all(|it| limited(it.resources.as_ref(), name).is_some());
     let total = pod_amount(pod, pod_level(pod), limit, name, unit(name))?;
     (is_declared && total > 0).then(|| total.saturating_add(overhead(pod, name)))
 }

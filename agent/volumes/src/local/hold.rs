@@ -10,10 +10,10 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{self, LOCAL_OVERSIZE};
 use pintle_reason::VOLUME_OVERSIZE;
 use pintle_util::sort::CollectTree as _;
-use pintle_view::resources::all_containers;
 use pintle_view::{StorageChange, pod};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -50,7 +50,7 @@ pub struct Allotment {
 
 /// The same for a pod and its replacements, also those of a CronJob's later Jobs.
 fn workload_mark(pod: &Pod) -> String {
-    let containers = all_containers(pod).map(|it| {
+    let containers = pod.all_containers().map(|it| {
         let mounts = it.volume_mounts.iter().flatten();
         let writable = mounts.filter(|mount| mount.read_only != Some(true));
         let paths: Vec<_> = writable.map(|mount| &mount.mount_path).collect();

@@ -3,9 +3,9 @@
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage;
 use pintle_view::ClusterState;
-use pintle_view::resources::all_containers;
 
 use crate::plugin::{PluginError, Source};
 
@@ -29,13 +29,17 @@ pub(super) fn needed(pod: &Pod) -> impl Iterator<Item = &core::Volume> {
 }
 
 fn is_mounted(pod: &Pod, name: &str) -> bool {
-    let mut mounts = all_containers(pod).flat_map(|it| it.volume_mounts.iter().flatten());
+    let mut mounts = pod
+        .all_containers()
+        .flat_map(|it| it.volume_mounts.iter().flatten());
     let mut added = ephemeral(pod).flat_map(|it| it.volume_mounts.iter().flatten());
     mounts.any(|mount| mount.name == name) || added.any(|mount| mount.name == name)
 }
 
 fn is_device(pod: &Pod, name: &str) -> bool {
-    let mut devices = all_containers(pod).flat_map(|it| it.volume_devices.iter().flatten());
+    let mut devices = pod
+        .all_containers()
+        .flat_map(|it| it.volume_devices.iter().flatten());
     let mut added = ephemeral(pod).flat_map(|it| it.volume_devices.iter().flatten());
     devices.any(|device| device.name == name) || added.any(|device| device.name == name)
 }

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{
     ClusterTrustBundleProjection, ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume,
 };
 use pintle_host::budget::Budget;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::certificates::normalize;
 use pintle_reason::{NO_CONFIG_ITEM, NO_CONFIG_MAP, NO_SECRET, NO_SECRET_ITEM, Reason};
 use pintle_util::sort::CollectTree as _;
@@ -193,18 +194,13 @@ fn common_user(pod: &Pod) -> Option<u32> {
         .security_context
         .as_ref()
         .and_then(|security| security.run_as_user);
-    let mut users = spec
-        .init_containers
-        .iter()
-        .flatten()
-        .chain(&spec.containers)
-        .map(|container| {
-            container
-                .security_context
-                .as_ref()
-                .and_then(|security| security.run_as_user)
-                .or(of_pod)
-        });
+    let mut users = spec.all_containers().map(|container| {
+        container
+            .security_context
+            .as_ref()
+            .and_then(|security| security.run_as_user)
+            .or(of_pod)
+    });
     let first = users.next()??;
     users
         .all(|user| user == Some(first))

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_shim::spec::{ContainerSpec, Device};
 use pintle_view::pod::volumes;
 
@@ -63,7 +64,7 @@ impl Volumes {
 
     /// The host's path of a managed volume that one of the pod's containers can write to.
     pub fn writable_path(&self, pod: &Pod, name: &str) -> Option<PathBuf> {
-        let containers = pintle_view::resources::all_containers(pod);
+        let containers = pod.all_containers();
         let mut mounts = containers.flat_map(|it| it.volume_mounts.iter().flatten());
         mounts.find(|it| it.name == name && it.read_only != Some(true))?;
         let mounted = self.managed(pod, name).ok()??;

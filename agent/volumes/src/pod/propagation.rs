@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
+use pintle_kube_types::access::prelude::*;
 use pintle_shim::spec::Propagation;
 use pintle_view::pod::volumes;
-use pintle_view::resources::all_containers;
 
 use crate::propagation::{mount_of, share, share_kubelet_dir};
 use crate::{VolumeError, Volumes};
@@ -87,7 +87,9 @@ impl Volumes {
 
     /// Shares the `emptyDir` volumes that have propagation, so that their aliases become their peers.
     pub(super) fn share_empty_dirs(&self, pod: &Pod, uid: &str) -> Result<(), VolumeError> {
-        let mounts = all_containers(pod).flat_map(|it| it.volume_mounts.iter().flatten());
+        let mounts = pod
+            .all_containers()
+            .flat_map(|it| it.volume_mounts.iter().flatten());
         for mount in mounts.filter(|it| requested(it).is_some_and(|it| it != Propagation::Private))
         {
             if volumes(pod).any(|it| it.name == mount.name && it.empty_dir.is_some())

@@ -220,18 +220,9 @@ pub(crate) fn target_port(pod: &PodView, port: &ServicePort) -> Option<i32> {
     match &port.target_port {
         None | Some(IntOrString::Int(0)) => Some(port.port),
         Some(IntOrString::Int(number)) => Some(*number),
-        Some(IntOrString::String(name)) => {
-            let spec = pod.spec.as_ref()?;
-            let sidecars = spec
-                .init_containers
-                .iter()
-                .flatten()
-                .filter(|container| container.restart_policy.as_deref() == Some("Always"));
-            spec.containers
-                .iter()
-                .chain(sidecars)
-                .find_map(|container| named_port(container, name, protocol(port)))
-        }
+        Some(IntOrString::String(name)) => pod
+            .lasting_containers()
+            .find_map(|container| named_port(container, name, protocol(port))),
     }
 }
 

@@ -10,6 +10,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::{self, CLASS_PREFIX, EXTENDED_ANNOTATION};
 use pintle_util::sort::{Order as _, Tree};
 
@@ -66,8 +67,8 @@ struct Need<'a> {
 
 /// In the order in which the containers start. The requests have Kubernetes' names.
 fn needs<'a>(pod: &'a PodView, resource: &str) -> Vec<Need<'a>> {
-    let init = pod.spec.iter().flat_map(|it| &it.init_containers).flatten();
-    let regular = pod.spec.iter().flat_map(|it| &it.containers);
+    let init = pod.init_containers().iter();
+    let regular = pod.app_containers().iter();
     let all = (init.map(|it| (it, !it.is_sidecar()))).chain(regular.map(|it| (it, false)));
     let needs = all.enumerate().filter_map(|(index, (it, is_transient))| {
         let mut requests = it.resources.as_ref()?.requests.as_ref()?.iter().enumerate();

@@ -2,6 +2,7 @@
 
 use foldhash::HashMap;
 use k8s_openapi::api::core::v1::{ContainerImage, Node};
+use pintle_kube_types::access::prelude::*;
 
 use super::{MAX_SCORE, add_scores};
 use crate::cluster::counts::Paged;
@@ -75,7 +76,7 @@ pub(crate) fn score(cluster: &Cluster, pod: &PodInfo, nodes: &[NodeId], totals: 
     let Some(spec) = pod.spec().filter(|_| !cluster.images.0.is_empty()) else {
         return;
     };
-    let containers = (spec.containers.iter()).chain(spec.init_containers.iter().flatten());
+    let containers = spec.all_containers();
     let volumes = spec.volumes.iter().flatten();
     let names = (containers.map(|it| it.image.as_deref()))
         .chain(volumes.filter_map(|it| Some(it.image.as_ref()?.reference.as_deref())));

@@ -137,10 +137,8 @@ fn pod(pod: &PodView) -> Option<Bytes> {
     if addresses.is_empty() || pod.has_ended() || lacks_network || spec.host_network == Some(true) {
         return None;
     }
-    let init = spec.init_containers.iter().flatten();
-    let sidecars = init.filter(|it| it.restart_policy.as_deref() == Some("Always"));
-    let containers = spec.containers.iter().chain(sidecars);
-    let ports: Vec<Value> = containers
+    let ports: Vec<Value> = spec
+        .lasting_containers()
         .flat_map(|container| container.ports.iter().flatten())
         .filter(|port| port.name.is_some())
         .map(|port| {

@@ -9,11 +9,7 @@ use pintle_kube_types::access::prelude::*;
 /// The references of its containers and `image` volumes.
 pub(super) fn images(pod: &PodView) -> impl Iterator<Item = &str> {
     pod.spec.iter().flat_map(|spec| {
-        let containers = spec
-            .init_containers
-            .iter()
-            .flatten()
-            .chain(&spec.containers);
+        let containers = spec.all_containers();
         let ephemeral = spec.ephemeral_containers.iter().flatten();
         let volumes = spec.volumes.iter().flatten();
         (containers.filter_map(|it| it.image.as_deref()))

@@ -32,11 +32,12 @@ pub trait Containers {
         self.init_containers().iter().chain(self.app_containers())
     }
 
-    /// The containers that run once the pod is initialized: the sidecars, then the app containers.
+    /// The containers that run once the pod is initialized: the app containers, then the sidecars. That is the order
+    /// in which Kubernetes looks for a named port.
     fn lasting_containers(&self) -> impl Iterator<Item = &Self::Container> {
         let init = self.init_containers().iter();
         let sidecars = init.filter(|container| container.is_sidecar());
-        sidecars.chain(self.app_containers())
+        self.app_containers().iter().chain(sidecars)
     }
 
     /// The ports that the pod takes on its node. As in Kubernetes' `GetHostPorts`, those of an init container count

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_dns::{self, ClusterDns};
 use pintle_kube_types::cluster_policy::ClusterPolicy;
 use pintle_util::sort::{Order as _, Tree};
@@ -390,12 +391,9 @@ impl Cluster {
 
 fn member(pod: &Pod) -> Member {
     let metadata = &pod.metadata;
-    let containers = pod.spec.iter().flat_map(|spec| {
-        let init = spec.init_containers.iter().flatten();
-        let sidecars = init.filter(|it| it.restart_policy.as_deref() == Some("Always"));
-        spec.containers.iter().chain(sidecars)
-    });
-    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    let ports = pod
+        .lasting_containers()
+        .flat_map(|container| container.ports.or_zero());
     // The first port of a name counts, as for a Service's `targetPort`.
     let mut named = BTreeMap::new();
     for (name, port) in ports.filter_map(container_port) {

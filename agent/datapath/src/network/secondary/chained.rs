@@ -15,7 +15,6 @@ use netlink_packet_route::route::{RouteAddress, RouteAttribute};
 use pintle_kube_types::access::prelude::*;
 use pintle_util::atomic::{self, Durability};
 use pintle_view::pod::{key, volumes};
-use pintle_view::resources::all_containers;
 use serde_json::{Map, Value, json};
 
 use super::outcome::mac_text;
@@ -68,7 +67,9 @@ pub enum ChainError {
 
 /// Whether a pod can write to the list's directory. It runs without the chain, whose plugins may need it to be running.
 fn is_installer(pod: &Pod, list: &Path) -> bool {
-    let mounts = all_containers(pod).flat_map(|it| it.volume_mounts.iter().flatten());
+    let mounts = pod
+        .all_containers()
+        .flat_map(|it| it.volume_mounts.iter().flatten());
     mounts.filter(|it| it.read_only != Some(true)).any(|mount| {
         let mut own = volumes(pod).filter(|it| it.name == mount.name);
         let source = own.find_map(|it| it.host_path.as_ref());

@@ -7,11 +7,12 @@ use std::fs;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_proto::admin::{Check, Health};
 use pintle_runtime::{ContainerState, ContainerStatus, Runtime};
 use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterState;
-use pintle_view::resources::{all_containers, ephemeral_containers};
+use pintle_view::resources::ephemeral_containers;
 
 use super::{Profile, is_enabled, parser, requested};
 
@@ -53,7 +54,7 @@ fn lacks_profile(procfs: &Path, pod: &Pod, state: &ContainerState, has_default: 
     let current = procfs.join(format!("{}/attr/apparmor/current", state.pid));
     state.state == ContainerStatus::Running
         && fs::read_to_string(current).is_ok_and(|it| it.trim() == UNCONFINED)
-        && (all_containers(pod).any(needs_profile)
+        && (pod.all_containers().any(needs_profile)
             || ephemeral_containers(pod).any(|it| needs_profile(&it)))
 }
 

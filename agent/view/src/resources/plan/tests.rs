@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_runtime::cgroup::{Level, settings};
 
 use super::*;
@@ -47,7 +48,7 @@ fn summary(pod: &Pod, node: &NodeResources) -> String {
     let plan = plan(pod, node);
     let own = files(&plan.cgroup, Level::Group);
     let mut parts = vec![format!("{:?}+{} {own}", plan.qos, plan.burstable_cpu)];
-    for it in all_containers(pod).map(|it| plan.container(it)) {
+    for it in pod.all_containers().map(|it| plan.container(it)) {
         parts.push(format!(
             "{} {}",
             files(&it.cgroup, Level::Container),
@@ -157,7 +158,7 @@ fn limited_swap_goes_to_containers_that_may_exceed_their_request() {
         let pod = pod(&format!(
             "priority: {priority}, containers: [{{name: a, resources: {{{resources}}}}}]"
         ));
-        let container = plan(&pod, &node).container(all_containers(&pod).next().unwrap());
+        let container = plan(&pod, &node).container(pod.all_containers().next().unwrap());
         assert_eq!(container.cgroup.swap_max, Some(mib * MI), "{resources}");
     }
 }
@@ -198,7 +199,7 @@ fn huge_pages_add_up_and_the_pod_level_fills_in() {
     let plan = plan(&pod, &NODE);
     let limits = |small| HugePages::from([(2 * MI, small), (1024 * MI, 1024 * MI)]);
     assert_eq!(plan.huge_pages(), limits(10 * MI));
-    let first = all_containers(&pod).next().unwrap();
+    let first = pod.all_containers().next().unwrap();
     assert_eq!(plan.container(first).huge_pages, limits(4 * MI));
 }
 
@@ -253,7 +254,7 @@ fn the_downward_api_falls_back_to_the_pod_and_then_to_the_allocatable() {
         let pod = pod(&format!(
             "resources: {{{pod_level}}}, containers: [{{name: a, resources: {{{own}}}}}]"
         ));
-        let container = all_containers(&pod).next().unwrap();
+        let container = pod.all_containers().next().unwrap();
         let value = plan(&pod, &NODE).downward(container, field, Some(&Quantity(divisor.into())));
         assert_eq!(value, expected, "{field} of {own:?} in {pod_level:?}");
     }

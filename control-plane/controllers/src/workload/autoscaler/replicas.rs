@@ -423,10 +423,9 @@ fn request(pod: &PodView, resource: &str, container: Option<&str>) -> Result<i64
         });
     }
     let of = |it: &ResourceRequirements| milli(it.requests.as_ref()?.get(resource));
-    let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|it| it.is_sidecar());
+
     let mut total = None;
-    for it in spec.containers.iter().chain(sidecars) {
+    for it in spec.lasting_containers() {
         if container.is_none_or(|name| name == it.name) {
             let request = it.resources.as_ref().and_then(of);
             let request = request.ok_or_else(|| Error::NoRequest {

@@ -88,10 +88,9 @@ fn restarts(pod: &PodView) -> (i32, i32) {
         .max()
         .unwrap_or(0);
     let sidecars: Vec<&str> = pod
-        .spec
+        .init_containers()
         .iter()
-        .flat_map(|spec| spec.init_containers.iter().flatten())
-        .filter(|container| container.restart_policy.as_deref() == Some("Always"))
+        .filter(|container| container.is_sidecar())
         .map(|container| container.name.as_str())
         .collect();
     let sidecar = status

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use k8s_openapi::api::batch::v1::{
     JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, SuccessPolicyRule,
 };
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::{default, each, object_at, spec_with_template};
 use pintle_kube_types::job::{IndexSet, is_indexed};
 use pintle_kube_types::validation::workload::{optional, pod_template};
@@ -272,7 +273,7 @@ fn exit_codes(
         &["In", "NotIn"],
     );
     if let (Some(name), Some(pod)) = (&codes.container_name, &spec.template.spec) {
-        let mut containers = pod.init_containers.iter().flatten().chain(&pod.containers);
+        let mut containers = pod.all_containers();
         if !containers.any(|container| container.name == *name) {
             let detail = "must be one of the container or initContainer names in the pod template";
             errors.push(FieldError::invalid(

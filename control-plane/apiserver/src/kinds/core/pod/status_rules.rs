@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, PodStatus};
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::validation::{invalid_each, ip_address, is_one_per_family, required_name};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
@@ -113,11 +114,7 @@ fn extended_claim(spec: &PodSpec, status: &PodStatus, path: &Path, errors: &mut 
         let detail = "at least one request mapping is required";
         errors.push(FieldError::required(&list, detail));
     }
-    let containers = spec
-        .init_containers
-        .iter()
-        .flatten()
-        .chain(&spec.containers);
+    let containers = spec.all_containers();
     let requests: HashMap<_, _> = containers
         .map(|it| {
             (
@@ -196,10 +193,7 @@ fn transitions(
     path: &Path,
     errors: &mut ErrorList,
 ) {
-    let all = spec
-        .containers
-        .iter()
-        .chain(spec.init_containers.iter().flatten());
+    let all = spec.all_containers();
     let mut rules = all.flat_map(|it| it.restart_policy_rules.iter().flatten());
     if rules.any(|rule| rule.action == "RestartAllContainers") {
         return;
