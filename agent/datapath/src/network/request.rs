@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_ebpf_abi::{AT_SOCKET, PER_PACKET};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::external::{ExternalPort, Field, Reserved};
 
 use super::bandwidth::{Bandwidth, BandwidthError};
@@ -113,17 +114,11 @@ impl PodRequest {
 }
 
 fn ports(pod: &Pod) -> Vec<PortMapping> {
-    let containers = pod.spec.iter().flat_map(|spec| {
-        let init = spec.init_containers.iter().flatten();
-        init.chain(&spec.containers)
-    });
-    let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    ports
+    pod.published_ports()
         .filter_map(|port| {
-            let host_port = port.host_port.filter(|port| *port > 0)?;
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
             Some(PortMapping {
-                host_port,
+                host_port: port.host_port?,
                 container_port: port.container_port,
                 protocol: protocol.to_lowercase(),
                 host_ip: port.host_ip.clone().unwrap_or_default(),
@@ -135,6 +130,19 @@ fn ports(pod: &Pod) -> Vec<PortMapping> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_host_ports_that_the_scheduler_counts_are_mapped() {
+        let container =
+            |port: i32| serde_json::json!({"ports": [{"containerPort": 80, "hostPort": port}]});
+        let mut sidecar = container(8082);
+        sidecar["restartPolicy"] = "Always".into();
+        let spec = serde_json::json!({"initContainers": [container(8081), sidecar], "containers": [container(8083)]});
+        let pod =
+            pintle_kube_codec::Codec::from_json_value(&serde_json::json!({"spec": spec})).unwrap();
+        let mapped: Vec<_> = ports(&pod).iter().map(|port| port.host_port).collect();
+        assert_eq!(mapped, [8083, 8082]);
+    }
 
     #[test]
     fn a_pod_says_what_it_wants() {

@@ -237,7 +237,7 @@ impl Names {
     }
 
     fn add_pod(&mut self, pod: &Pod) {
-        let (metadata, spec) = (&pod.metadata, pod.spec.as_ref());
+        let metadata = &pod.metadata;
         let status = pod.status.as_ref();
 
         // The address of one that has ended may be another one's.
@@ -255,13 +255,10 @@ impl Names {
                 self.insert_pod(address, key.clone());
             }
         }
-        let containers = spec.iter().flat_map(|spec| &spec.containers);
-        for port in containers.flat_map(|container| container.ports.iter().flatten()) {
-            let protocol = protocol_number(port.protocol.as_deref().unwrap_or("TCP"));
-            let host_port = port.host_port.and_then(|port| u16::try_from(port).ok());
-            let container_port = u16::try_from(port.container_port);
-            if let (Some(protocol), Some(at @ 1..), Ok(port)) =
-                (protocol, host_port, container_port)
+        for port in pod.host_ports() {
+            let protocol = protocol_number(&port.protocol);
+            if let (Some(protocol), Ok(at), Ok(port)) =
+                (protocol, port.number.try_into(), port.target.try_into())
             {
                 let owner = PortOwner {
                     kind: "Pod",

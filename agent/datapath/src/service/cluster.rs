@@ -11,6 +11,7 @@ use foldhash::HashMap;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::external::{Claim, Claims, ExternalPort, Field, Refusal, Reserved};
 use pintle_kube_types::load_balancer::{self, Port};
@@ -414,15 +415,8 @@ fn has_label(metadata: &ObjectMeta, name: &str) -> bool {
 }
 
 fn has_host_ports(pod: &Pod) -> bool {
-    let spec = pod.spec.as_ref();
     // The ports of a pod in the node's own network are the node's without any help.
-    let spec = spec.filter(|spec| spec.host_network != Some(true));
-    let containers = spec.into_iter().flat_map(|spec| {
-        let init = spec.init_containers.iter().flatten();
-        init.chain(&spec.containers)
-    });
-    let mut ports = containers.flat_map(|container| container.ports.iter().flatten());
-    ports.any(|port| port.host_port.is_some_and(|port| port > 0))
+    !pod.host_network() && pod.host_ports().next().is_some()
 }
 
 fn service_of(slice: &EndpointSlice) -> Option<String> {

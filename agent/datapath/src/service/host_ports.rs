@@ -29,7 +29,7 @@ struct HostPort<'a> {
 
 /// What a pod wants to be reached at. Services come first, however old they are.
 pub(super) fn claim(pod: &Pod) -> Claim {
-    let ports = host_ports(pod);
+    let ports = served_ports(pod);
     let ports = ports.iter().map(|port| (port.at, Field::HostPort));
     Claim {
         ports: ports.collect_tree(),
@@ -44,7 +44,7 @@ pub(super) fn ports(
     aliases: &AliasBook,
     has: impl Fn(&ExternalPort) -> bool,
 ) -> Vec<DesiredPort> {
-    let ports = host_ports(pod).into_iter().filter(|port| has(&port.at));
+    let ports = served_ports(pod).into_iter().filter(|port| has(&port.at));
     ports.map(|port| port.desired(aliases)).collect()
 }
 
@@ -66,7 +66,7 @@ pub(super) fn of_other_node(
 }
 
 /// None before it has an address, and none after it has ended.
-fn host_ports(pod: &Pod) -> Vec<HostPort<'_>> {
+fn served_ports(pod: &Pod) -> Vec<HostPort<'_>> {
     let status = pod.status.as_ref();
     if pod.has_ended() {
         return Vec::new();
@@ -78,13 +78,12 @@ fn host_ports(pod: &Pod) -> Vec<HostPort<'_>> {
         .chain(single)
         .filter_map(|ip| ip.parse().ok())
         .collect_tree();
-    let containers = spec.all_containers();
-    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+
     let at_each = |port| {
         let pods = addresses.iter();
         pods.filter_map(move |pod| HostPort::of(port, *pod))
     };
-    ports.flat_map(at_each).collect()
+    pod.published_ports().flat_map(at_each).collect()
 }
 
 fn family(address: IpAddr) -> Family {

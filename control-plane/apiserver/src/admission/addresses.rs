@@ -222,7 +222,7 @@ impl Addresses {
     }
 
     async fn check_pod(&self, review: &mut Review<'_>, pod: &Object) -> Result<(), Status> {
-        let ports = host_ports(pod);
+        let ports = declared_ports(pod);
         if ports.is_empty() {
             return Ok(());
         }
@@ -425,8 +425,8 @@ fn asked_ports(service: &Service) -> BTreeSet<ExternalPort> {
     ports.collect_tree()
 }
 
-/// A `hostNetwork` pod has none: it binds its ports itself.
-fn host_ports(pod: &Object) -> Vec<ExternalPort> {
+/// Every `hostPort` in a pod's spec, also one that no node would serve. A `hostNetwork` pod has none: it binds its ports itself.
+fn declared_ports(pod: &Object) -> Vec<ExternalPort> {
     let spec = at(pod, "/spec");
     if spec["hostNetwork"] == true {
         return Vec::new();

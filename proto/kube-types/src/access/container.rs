@@ -40,11 +40,16 @@ pub trait Containers {
         self.app_containers().iter().chain(sidecars)
     }
 
-    /// The ports that the pod takes on its node. As in Kubernetes' `GetHostPorts`, those of an init container count
-    /// only if it is a sidecar.
-    fn host_ports(&self) -> impl Iterator<Item = HostPort> {
+    /// The entries of `ports` that take a port of the node. As in Kubernetes' `GetHostPorts`, those of an init container
+    /// count only if it is a sidecar.
+    fn published_ports(&self) -> impl Iterator<Item = &ContainerPort> {
         let ports = self.lasting_containers().flat_map(ContainerFields::ports);
-        ports.filter_map(HostPort::of)
+        ports.filter(|port| port.host_port.is_some_and(|number| number > 0))
+    }
+
+    /// The ports that the pod takes on its node, in a form that can be compared.
+    fn host_ports(&self) -> impl Iterator<Item = HostPort> {
+        self.published_ports().filter_map(HostPort::of)
     }
 }
 
@@ -63,7 +68,7 @@ pub struct HostPort {
 
 impl HostPort {
     fn of(port: &ContainerPort) -> Option<Self> {
-        let number = port.host_port.filter(|number| *number > 0)?;
+        let number = port.host_port?;
         let address = match port.host_ip.or_zero() {
             "" | "0.0.0.0" | "::" => None,
             address => Some(address.to_owned()),
