@@ -408,11 +408,7 @@ impl Index {
 }
 
 fn controller_uid(object: &Shared) -> Vec<String> {
-    let owners = object.meta().owners().iter();
-    owners
-        .filter(|owner| owner.controller == Some(true))
-        .map(|owner| owner.uid.clone())
-        .collect()
+    Vec::from_iter(object.meta().controller().map(|owner| owner.uid.clone()))
 }
 
 type Running = HashMap<(TypeId, GroupVersionResource), Arc<Inner>>;

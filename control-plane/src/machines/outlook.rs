@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use pintle_client::object_key;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::{self, State, Volume};
 use pintle_kube_types::storage;
 use pintle_session::caller::unavailable;
@@ -92,8 +93,7 @@ impl Machines {
         let (mut obstacles, mut replacements) = (HashMap::new(), Vec::new());
         for pod in leaving {
             let key = object_key(&pod.metadata);
-            let mut owners = pod.metadata.owner_references.iter().flatten();
-            let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else {
+            let Some(owner) = pod.controller() else {
                 continue;
             };
             let is_pinned = |workload: &&Workload| {

@@ -14,7 +14,7 @@ mod zero;
 
 pub use condition::{ConditionFields, Conditions};
 pub use container::{ContainerFields, Containers, HostPort};
-pub use meta::{Meta, ObjectExt};
+pub use meta::{Meta, ObjectExt, controller_in};
 pub use node::NodeFields;
 pub use pod::{PodFields, VolumeFields, is_terminal};
 pub use workload::{Workload, template_pointer};

@@ -8,6 +8,7 @@ use k8s_openapi::api::resource::v1::{
 };
 
 use crate::access::PodFields;
+use crate::access::prelude::*;
 use crate::hash;
 
 /// Keeps an allocated claim until its last consumer has ended.
@@ -73,8 +74,8 @@ pub fn of_pod(pod: &impl PodFields) -> Vec<(&PodResourceClaim, ClaimName<'_>)> {
 
 /// Whether the pod is the claim's controller.
 pub fn is_for_pod(claim: &ResourceClaim, pod: &impl PodFields) -> bool {
-    let mut owners = claim.metadata.owner_references.iter().flatten();
-    owners.any(|it| it.controller == Some(true) && Some(&*it.uid) == pod.meta().uid())
+    let controller = claim.controller();
+    controller.is_some_and(|owner| Some(&*owner.uid) == pod.meta().uid())
 }
 
 /// The name of the claim that is generated for an entry of a pod's `spec.resourceClaims`.

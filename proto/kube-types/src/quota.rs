@@ -8,7 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use pintle_util::sort::Tree as _;
 use serde_json::Value;
 
-use crate::access::is_terminal;
+use crate::access::{controller_in, is_terminal};
 use crate::device_claims::{CLASS_PREFIX, EXTENDED_ANNOTATION, extended_name};
 use crate::lookup::{at, entries, items, text};
 use crate::quantity::Format;
@@ -100,8 +100,8 @@ pub fn claimed(
 /// The name of the pod whose extended resources a claim says that it serves.
 pub fn extended_owner(claim: &Object) -> Option<&str> {
     let is_marked = at(claim, "/metadata/annotations")[EXTENDED_ANNOTATION] == "true";
-    let mut owners = items(at(claim, "/metadata/ownerReferences")).iter();
-    let owner = owners.find(|it| is_marked && it["controller"] == true && it["kind"] == "Pod")?;
+    let owner = controller_in(at(claim, "/metadata"));
+    let owner = owner.filter(|owner| is_marked && owner["kind"] == "Pod")?;
     owner["name"].as_str()
 }
 

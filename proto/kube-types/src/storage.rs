@@ -7,6 +7,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::access::prelude::*;
 use crate::access::{PodFields, VolumeFields};
 use crate::{LabelSelector, Quantity, placement};
 
@@ -181,8 +182,8 @@ pub fn pod_claims<P: PodFields>(pod: &P) -> impl Iterator<Item = (&P::Volume, St
 
 /// Whether a claim was made for this pod, as that of a generic ephemeral volume must be.
 pub fn is_for_pod(claim: &PersistentVolumeClaim, pod: &impl PodFields) -> bool {
-    let mut owners = claim.metadata.owner_references.iter().flatten();
-    owners.any(|owner| owner.controller == Some(true) && Some(&*owner.uid) == pod.meta().uid())
+    let controller = claim.controller();
+    controller.is_some_and(|owner| Some(&*owner.uid) == pod.meta().uid())
 }
 
 /// The volume that a claim names.

@@ -61,11 +61,6 @@ fn workload_mark(pod: &Pod) -> String {
     format!("{MARK}.{}", hex::encode(&digest[..8]))
 }
 
-fn has_controller(pod: &Pod) -> bool {
-    let mut owners = pod.metadata.owner_references.iter().flatten();
-    owners.any(|it| it.controller == Some(true))
-}
-
 impl Store {
     fn marks(&self, name: &str, prefix: &str) -> BTreeSet<String> {
         let entries = fs::read_dir(self.root().join(name));
@@ -86,7 +81,9 @@ impl Store {
     pub fn hold(&self, name: &str, size: u64, stopped: &[&Pod]) -> Result<(), StoreError> {
         let path = self.root().join(name);
         let was_held = path.join(MARK).exists();
-        let repeating = stopped.iter().filter(|it| was_held || has_controller(it));
+        let repeating = stopped
+            .iter()
+            .filter(|it| was_held || it.controller().is_some());
         for mark in repeating
             .map(|it| workload_mark(it))
             .chain([format!("{SIZE_MARK}.{size}"), MARK.to_owned()])
@@ -103,7 +100,7 @@ impl Store {
         let marks = self.marks(name, MARK);
         !marks.is_empty()
             && (marks.contains(&workload_mark(pod))
-                || (marks.len() > MAX_WORKLOADS && has_controller(pod)))
+                || (marks.len() > MAX_WORKLOADS && pod.controller().is_some()))
     }
 
     /// The claim whose hold keeps a pod from this volume.

@@ -22,7 +22,7 @@ use pintle_kube_types::{Status, placement};
 
 use super::{ACCOUNT, LazyQueue, WORKERS};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
-use crate::runtime::{objects, owner, pods};
+use crate::runtime::{objects, pods};
 
 /// Index of the active pods that have a node.
 const BY_CLAIM: &str = "bound-resource-claim";
@@ -230,7 +230,7 @@ impl Reservations {
         let meta = &claim.metadata;
         if is_unused
             && !is_deleted
-            && let Some(pod) = owner::controller_of(meta)
+            && let Some(pod) = meta.controller()
             && (pod.api_version.as_str(), pod.kind.as_str()) == ("v1", "Pod")
             && self.is_finished(&claim, &pod.name, &pod.uid)
         {

@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use pintle_client::{Client, Informer, InformerEvent, Patch, PodView, object_key};
 use pintle_kube_types::Status;
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::{self, ClaimName, ENTRY_ANNOTATION};
 use pintle_reason as reason;
 use serde_json::json;
@@ -98,8 +99,8 @@ impl Templates {
         let keys = queue.clone();
         host.watch(&this.claims, move |event| {
             if let (Some(old), new) = objects::sides(&event)
-                && let Some(pod) = owner::controller_of(&old.metadata).filter(|it| it.kind == "Pod")
-                && new.is_none_or(|new| owner::controller_of(&new.metadata) != Some(pod))
+                && let Some(pod) = old.controller().filter(|it| it.kind == "Pod")
+                && new.is_none_or(|new| new.controller() != Some(pod))
             {
                 keys.add(objects::sibling(&old.metadata, &pod.name));
             }

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use pintle_client::{Client, Informer, InformerEvent, Patch, View, object_key};
 use pintle_kube_types::GroupVersionResource;
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector::Labels;
 use pintle_util::sort::Order as _;
 use serde_json::json;
@@ -78,7 +79,7 @@ pub(crate) fn watch<O: Selecting, K: View>(
 ) {
     dependents.add_index(ORPHANS, |object| {
         let meta = object.metadata();
-        if owner::controller_of(meta).is_some() {
+        if meta.controller().is_some() {
             return Vec::new();
         }
         let namespace = objects::namespace(meta);
@@ -94,7 +95,7 @@ pub(crate) fn watch<O: Selecting, K: View>(
         }
         let (old, new) = (old.map(K::metadata), new.map(K::metadata));
         for meta in old.into_iter().chain(new) {
-            if let Some(owner) = owner::controller_of(meta).filter(|owner| owner.kind == O::KIND) {
+            if let Some(owner) = meta.controller().filter(|owner| owner.kind == O::KIND) {
                 queue.add(objects::sibling(meta, &owner.name));
             }
         }
@@ -109,9 +110,9 @@ pub(crate) fn watch<O: Selecting, K: View>(
 }
 
 fn became_adoptable<M: Meta>(old: Option<&M>, new: &M) -> bool {
-    owner::controller_of(new).is_none()
+    new.controller().is_none()
         && !new.is_deleting()
-        && old.is_none_or(|old| owner::controller_of(old).is_some() || old.labels() != new.labels())
+        && old.is_none_or(|old| old.controller().is_some() || old.labels() != new.labels())
 }
 
 /// The dependents of `owner` in the order of names, including finished and terminating ones.

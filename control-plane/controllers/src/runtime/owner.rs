@@ -3,14 +3,8 @@
 use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use serde_json::{Value, json};
-
-/// The owner that manages the object, if one does.
-pub(crate) fn controller_of(meta: &impl Meta) -> Option<&OwnerReference> {
-    meta.owners()
-        .iter()
-        .find(|owner| owner.controller == Some(true))
-}
 
 /// A reference that makes `owner` the managing owner.
 pub(crate) fn controller_reference<K>(owner: &K) -> OwnerReference
@@ -62,7 +56,7 @@ pub(crate) fn claim(
     owner_deleting: bool,
     selected: bool,
 ) -> Claim {
-    match controller_of(meta) {
+    match meta.controller() {
         Some(owner) if owner.uid != owner_uid => Claim::Ignore,
         Some(_) if selected => Claim::Keep,
         Some(_) if owner_deleting => Claim::Ignore,

@@ -11,6 +11,7 @@ use k8s_openapi::api::scheduling::v1::PriorityClass;
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use parking_lot::Mutex;
 use pintle_client::{EventRecorder, Informer, InformerEvent, PodView};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::quantity::Quantity;
 use pintle_kube_types::scheduling::group_name;
 use tokio::time::Instant;
@@ -19,7 +20,7 @@ use super::adoption::Owner;
 use super::harness::Host;
 use super::pod_control::{PodControl, pinned_to};
 use super::queue::WorkQueue;
-use super::{objects, owner, pods};
+use super::{objects, pods};
 
 mod ledger;
 
@@ -96,7 +97,7 @@ impl Throttle {
             if let InformerEvent::Updated { old, new } = &event
                 && pods::node_name(old).is_none()
                 && pods::node_name(new).is_some()
-                && let Some(owner) = owner::controller_of(&new.metadata)
+                && let Some(owner) = new.controller()
                 && owner.kind == kind
             {
                 let key = (kind, objects::sibling(&new.metadata, &owner.name));

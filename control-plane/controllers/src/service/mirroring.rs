@@ -12,6 +12,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, EventRecorder, Informer, Kind, ListParams, object_key};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 
 use super::endpointslice::plan::{self, Frame, Group, Plan};
 use super::endpointslice::{MANAGED_BY, SERVICE_NAME};
@@ -193,8 +194,7 @@ fn changes(endpoints: &Endpoints, template: &ObjectMeta, existing: Vec<EndpointS
     for (family, groups) in groups(endpoints) {
         let existing: Vec<_> = unused
             .extract_if(.., |slice| {
-                slice.address_type == family
-                    && owner::controller_of(&slice.metadata) == owner::controller_of(template)
+                slice.address_type == family && slice.controller() == template.controller()
             })
             .collect();
         let frame = Frame {

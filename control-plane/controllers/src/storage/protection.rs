@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use pintle_client::{Client, Informer, Kind, ListParams, PodView, object_key};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{
     self, ATTRIBUTES_CLASS_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION,
 };
@@ -148,7 +149,7 @@ struct Listed {
 
 impl Listed {
     fn uses(&self, claim: &PersistentVolumeClaim) -> bool {
-        let owner = crate::runtime::owner::controller_of(&claim.metadata).map(|it| &it.uid);
+        let owner = claim.controller().map(|it| &it.uid);
         let users = self.users.get(objects::name(&claim.metadata));
         let mut users = users.into_iter().flatten();
         users.any(|pod| pod.is_none() || pod.as_ref() == owner)

@@ -14,13 +14,14 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, PropagationPolicy};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 
 use super::job;
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
+use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner};
 
 pub(super) mod plan;
 
@@ -52,7 +53,7 @@ impl CronJobs {
         host.watch(&this.jobs, move |event| {
             let (old, new) = objects::sides(&event);
             for meta in old.into_iter().chain(new).map(|job| &job.metadata) {
-                if let Some(owner) = owner::controller_of(meta)
+                if let Some(owner) = meta.controller()
                     && owner.kind == "CronJob"
                 {
                     queue.add(objects::sibling(meta, &owner.name));
@@ -121,7 +122,8 @@ impl CronJobs {
         }
         jobs.retain(|job| {
             job.metadata.namespace == meta.namespace
-                && owner::controller_of(&job.metadata)
+                && job
+                    .controller()
                     .is_some_and(|owner| owner.uid == objects::uid(meta))
         });
         Ok(jobs)

@@ -91,11 +91,12 @@ impl Deployments {
         let InformerEvent::Deleted(pod) = event else {
             return;
         };
-        let deployment = owner::controller_of(&pod.metadata)
+        let deployment = pod
+            .controller()
             .filter(|owner| owner.kind == "ReplicaSet")
             .and_then(|owner| self.sets.get(&objects::sibling(&pod.metadata, &owner.name)))
             .and_then(|rs| {
-                owner::controller_of(&rs.metadata)
+                rs.controller()
                     .map(|owner| objects::sibling(&rs.metadata, &owner.name))
             })
             .and_then(|key| self.cache.get(&key));
@@ -557,7 +558,8 @@ fn classify(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Sets {
 }
 
 fn is_ours(deployment: &Deployment, rs: &ReplicaSet) -> bool {
-    let owned = owner::controller_of(&rs.metadata)
+    let owned = rs
+        .controller()
         .is_some_and(|owner| owner.uid == objects::uid(&deployment.metadata));
     let has = rs.spec.template.as_ref();
     owned && has.is_some_and(|has| template::equal(&deployment.spec.template, has))

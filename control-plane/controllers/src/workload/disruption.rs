@@ -27,7 +27,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::selection::{self, Selecting};
-use crate::runtime::{changes, objects, owner, pods, writes};
+use crate::runtime::{changes, objects, pods, writes};
 
 mod figures;
 mod scale;
@@ -207,7 +207,7 @@ impl Disruption {
         let mut scales: BTreeMap<String, i32> = BTreeMap::new();
         let (mut unmanaged, mut owners) = (Vec::new(), HashSet::new());
         for pod in covered {
-            let Some(owner) = owner::controller_of(&pod.metadata) else {
+            let Some(owner) = pod.controller() else {
                 unmanaged.push(objects::name(&pod.metadata).to_owned());
                 continue;
             };

@@ -18,6 +18,7 @@ use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, ListParams, PodView};
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::scheduling::gang_size;
 use pintle_kube_types::{LabelSelector, Status, selector};
 use pintle_reason as reason;
@@ -25,10 +26,10 @@ use pintle_reason as reason;
 use crate::runtime::adoption::Owner;
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
+use crate::runtime::objects;
 use crate::runtime::pod_control::PodControl;
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::throttle::{Backlog, Batch, Throttle};
-use crate::runtime::{objects, owner};
 
 mod backoff;
 mod finalizer;
@@ -208,8 +209,7 @@ impl Jobs {
             .await?;
         let version = |pod: &PodView| {
             let meta = &pod.metadata;
-            let ours =
-                owner::controller_of(meta)?.uid == uid && meta.namespace.as_deref() == namespace;
+            let ours = meta.controller()?.uid == uid && meta.namespace.as_deref() == namespace;
             (ours && selects(job, meta)).then(|| objects::revision(meta))
         };
         let cached = self.control.pods.by_owner(uid);

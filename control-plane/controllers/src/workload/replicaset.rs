@@ -19,7 +19,7 @@ use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::pod_control::{BURST, PodControl, new_pod};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::throttle::{Backlog, Batch, Throttle};
-use crate::runtime::{objects, owner, pods};
+use crate::runtime::{objects, pods};
 
 mod kinds;
 mod ranking;
@@ -129,7 +129,7 @@ impl<K: Replicated> Replicas<K> {
     /// The pods of all replica sets that have the same controller as this one.
     fn related_pods(&self, set: &ObjectMeta) -> Vec<Arc<PodView>> {
         let pods_of = |set: &ObjectMeta| self.control.pods.by_owner(objects::uid(set));
-        match owner::controller_of(set) {
+        match set.controller() {
             Some(owner) => self
                 .sets
                 .by_owner(&owner.uid)

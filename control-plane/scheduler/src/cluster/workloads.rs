@@ -5,6 +5,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use pintle_kube_types::access::prelude::*;
 
 use crate::pod::{Labels, PodInfo, label_hash};
 
@@ -58,9 +59,10 @@ impl Workloads {
 
     /// Selects the pods that share the pod's controller and all its Services.
     pub(crate) fn siblings(&self, pod: &PodInfo) -> Option<LabelSelector> {
-        let owners = pod.pod.metadata.owner_references.iter().flatten();
-        let mut controllers = owners.filter(|owner| owner.controller == Some(true));
-        let owner = controllers.find_map(|owner| self.controllers.get(&owner.uid));
+        let owner = pod
+            .pod
+            .controller()
+            .and_then(|owner| self.controllers.get(&owner.uid));
         let mut result = owner.cloned();
         let empty = Labels::new();
         let labels = pod.labels().unwrap_or(&empty);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::formats::{GANG_PROGRESS, Newer};
 use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
@@ -33,9 +34,7 @@ fn uid(pod: &PodView) -> &str {
 }
 
 fn owner(pod: &PodView) -> &str {
-    let mut owners = pod.metadata.owner_references.iter().flatten();
-    let controller = owners.find(|it| it.controller == Some(true));
-    controller.map_or(uid(pod), |it| &it.uid)
+    pod.controller().map_or(uid(pod), |it| &it.uid)
 }
 
 #[derive(Debug, Default)]

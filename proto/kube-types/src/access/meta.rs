@@ -2,7 +2,9 @@
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use serde_json::Value;
 
+use crate::lookup;
 use crate::selector::Labels;
 
 /// An object's `metadata`, or a projection of it.
@@ -40,6 +42,12 @@ pub trait Meta: Sync {
         let mut owners = self.owners().iter();
         owners.find(|owner| owner.controller == Some(true))
     }
+}
+
+/// The same as [`Meta::controller`], for `metadata` as JSON.
+pub fn controller_in(metadata: &Value) -> Option<&Value> {
+    let mut owners = lookup::items(&metadata["ownerReferences"]).iter();
+    owners.find(|owner| owner["controller"] == true)
 }
 
 /// Implements [`Meta`] for a type with the field names of `ObjectMeta`.

@@ -41,7 +41,7 @@ impl Pod {
         use crate::access::VolumeFields as _;
         let meta = pod.meta();
         let key = |name: &str| format!("{}/{name}", meta.namespace().unwrap_or_default());
-        let controller = meta.owners().iter().find(|it| it.controller == Some(true));
+        let controller = meta.controller();
         let claims = pod.volumes().iter().filter_map(|it| it.claim().map(key));
         (!pod.has_ended()).then(|| Self {
             key: key(meta.name().unwrap_or_default()),

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use pintle_ebpf_abi::Reason;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::{CollectTree as _, Order as _};
 use pintle_view::ClusterState;
 use serde::Serialize;
@@ -307,8 +308,7 @@ fn unnamed(kind: &'static str, address: IpAddr) -> End {
 
 /// A pod's controller. A Deployment names its ReplicaSets `NAME-HASH`, and labels their pods with the hash.
 fn workload(pod: &Pod) -> Option<Workload> {
-    let mut owners = pod.metadata.owner_references.iter().flatten();
-    let owner = owners.find(|owner| owner.controller == Some(true))?;
+    let owner = pod.controller()?;
     let deployment = || {
         let hash = pod.metadata.labels.as_ref()?.get("pod-template-hash")?;
         owner.name.strip_suffix(hash.as_str())?.strip_suffix('-')

@@ -3,6 +3,7 @@
 //! A workload's pods are found by the prefix of their names, so counting them decodes none.
 
 use bytes::Bytes;
+use pintle_kube_types::access::controller_in;
 use serde_json::Value;
 
 use super::class::PODS;
@@ -33,8 +34,7 @@ pub(super) fn is_part_of_workload(resource: &str) -> bool {
 /// The name of an object's controller; for the pods of a Deployment, that of the Deployment.
 pub(super) fn owner(object: &Value) -> Option<&str> {
     let metadata = &object["metadata"];
-    let mut owners = metadata["ownerReferences"].as_array()?.iter();
-    let name = owners.find(|it| it["controller"] == true)?["name"].as_str()?;
+    let name = controller_in(metadata)?["name"].as_str()?;
     let hash = metadata["labels"]["pod-template-hash"].as_str();
     let deployment = hash.and_then(|it| name.strip_suffix(it)?.strip_suffix('-'));
     Some(deployment.unwrap_or(name))

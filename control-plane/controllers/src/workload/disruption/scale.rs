@@ -5,9 +5,10 @@ use std::sync::Arc;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use pintle_client::{Informer, Kind, from_object};
+use pintle_kube_types::access::prelude::*;
 
 use super::{Disruption, FiguresError};
-use crate::runtime::{objects, owner};
+use crate::runtime::objects;
 
 fn group(owner: &OwnerReference) -> &str {
     owner
@@ -33,9 +34,7 @@ impl Disruption {
         owner: &OwnerReference,
     ) -> Result<Option<(String, i32)>, FiguresError> {
         let set = resolve(&self.sets, namespace, owner);
-        let above = set
-            .as_ref()
-            .and_then(|it| owner::controller_of(&it.metadata));
+        let above = set.as_ref().and_then(|it| it.controller());
         let owner = above
             .filter(|it| (group(it), &*it.kind) == ("apps", "Deployment"))
             .unwrap_or(owner);

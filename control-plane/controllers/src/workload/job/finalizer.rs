@@ -9,12 +9,13 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Namespace;
 use pintle_client::{Client, Informer, Patch, PodView, object_key};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use serde_json::json;
 
 use super::{finished, is_external, live};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner, pods};
+use crate::runtime::{objects, pods};
 
 pub(super) const NAME: &str = "batch.kubernetes.io/job-tracking";
 
@@ -32,7 +33,7 @@ pub(super) async fn remove(client: &Client, pod: &PodView) -> Result<u64, Status
     let meta = &pod.metadata;
     let mut patch =
         json!({"metadata": {"uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [NAME]}});
-    if pods::is_active(pod) || owner::controller_of(meta).is_none() {
+    if pods::is_active(pod) || meta.controller().is_none() {
         patch["metadata"]["resourceVersion"] = json!(meta.resource_version);
     }
     let patch = Patch::Strategic(patch);
@@ -114,7 +115,7 @@ impl Reconcile for Orphans {
         let namespace = self.namespaces.get(objects::namespace(&pod.metadata));
         let blocks_namespace = pods::is_terminating(&pod)
             && namespace.is_some_and(|it| it.metadata.deletion_timestamp.is_some());
-        if let Some(owner) = owner::controller_of(&pod.metadata).filter(|_| !blocks_namespace) {
+        if let Some(owner) = pod.controller().filter(|_| !blocks_namespace) {
             let cached = self.jobs.get(&objects::sibling(&pod.metadata, &owner.name));
             if owner.kind != "Job"
                 || owner.api_version != "batch/v1"

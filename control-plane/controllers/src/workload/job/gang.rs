@@ -10,6 +10,7 @@ use k8s_openapi::api::scheduling::v1beta1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, Informer, InformerEvent, Patch, PodView, object_key};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::scheduling::{
     QUEUE_LABEL, gang_size, group_name, job_group_name, queue_name,
 };
@@ -37,7 +38,7 @@ pub(super) fn is_preempted_member(pod: &PodView) -> bool {
 pub(super) fn watch(host: &mut Host, groups: &Informer<PodGroup>, jobs: WorkQueue) {
     host.watch(groups, move |event| {
         if let InformerEvent::Deleted(group) = event
-            && let Some(job) = owner::controller_of(&group.metadata).filter(|it| it.kind == "Job")
+            && let Some(job) = group.controller().filter(|it| it.kind == "Job")
         {
             let namespace = group.metadata.namespace.as_deref().unwrap_or_default();
             jobs.add(format!("{namespace}/{}", job.name));

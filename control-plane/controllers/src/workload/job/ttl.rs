@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use pintle_client::{Client, DeleteParams, Informer, PropagationPolicy, object_key};
+use pintle_kube_types::access::prelude::*;
 
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
+use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner};
 use crate::workload::cronjob::plan::unrecorded_run;
 
 /// The controller; see the module documentation.
@@ -68,7 +69,7 @@ impl Reconcile for TtlAfterFinished {
         }
         let meta = &job.metadata;
         // Until its CronJob has recorded the run, only the Job's name keeps it from being repeated.
-        if let Some(owner) = owner::controller_of(meta)
+        if let Some(owner) = meta.controller()
             && let Some(cron_job) = self.cron_jobs.get(&objects::sibling(meta, &owner.name))
             && objects::uid(&cron_job.metadata) == owner.uid
             && unrecorded_run(&cron_job, &job, self.clock.now()).is_some()

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use pintle_client::{Informer, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 
 use super::{Observed, StatefulSets, identity};
@@ -111,7 +112,9 @@ fn is_stale(claim: &ObjectMeta, set: &OwnerReference, pod: &OwnerReference) -> b
 
 /// Whether something else controls a claim. The retention policy does not apply to it then.
 fn is_foreign(claim: &ObjectMeta, set: &OwnerReference, pod: &OwnerReference) -> bool {
-    owner::controller_of(claim).is_some_and(|it| !is_namesake(it, set) && !is_namesake(it, pod))
+    claim
+        .controller()
+        .is_some_and(|it| !is_namesake(it, set) && !is_namesake(it, pod))
 }
 
 /// The owners that a claim is to have, if they are not those it has.
