@@ -51,13 +51,6 @@ fn has_role_label(node: &Node) -> bool {
         .any(|it| it.contains_key(ROLE_LABEL))
 }
 
-fn internal_ips(node: &Node) -> impl Iterator<Item = &str> {
-    let addresses = node.status.iter().flat_map(|it| &it.addresses).flatten();
-    addresses
-        .filter(|it| it.type_ == "InternalIP")
-        .map(|it| it.address.as_str())
-}
-
 /// The members, and their statuses. One that is down has no registration, so its node is the only server's with its address.
 pub(crate) async fn members(
     store: &Datastore,
@@ -70,10 +63,10 @@ pub(crate) async fn members(
         .await
         .map_err(store_unavailable)?;
     let by_address = |address: &str| {
-        let ip = address.parse::<SocketAddr>().ok()?.ip().to_string();
+        let ip = address.parse::<SocketAddr>().ok()?.ip();
         let mut found = nodes.iter().filter(|node| {
             has_role_label(node)
-                && internal_ips(node).any(|it| it == ip)
+                && node.internal_ips().any(|own| own == ip)
                 && running.values().all(|it| it.node != name(node))
         });
         let first = found.next()?;
@@ -177,9 +170,8 @@ impl Machines {
             is_ready: found.is_some_and(Node::is_ready),
             has_role_label: found.is_some_and(has_role_label),
             node_ip: found
-                .and_then(|it| internal_ips(it).next())
-                .unwrap_or_default()
-                .to_owned(),
+                .and_then(|node| node.internal_ips().next())
+                .map_or_default(|address| address.to_string()),
             member_id: member.map_or(0, |it| it.id),
             is_serving: member.is_some_and(|it| it.is_voter && it.is_up),
             node: node.clone(),

@@ -94,9 +94,7 @@ fn now() -> u64 {
 }
 
 fn address(node: &Node) -> Option<IpAddr> {
-    let addresses = node.status.as_ref()?.addresses.iter().flatten();
-    let mut internal = addresses.filter(|it| it.type_ == "InternalIP");
-    internal.next()?.address.parse().ok()
+    node.internal_ips().next()
 }
 
 impl Directory {

@@ -35,6 +35,7 @@ use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
 use pintle_client::Client;
 use pintle_datastore::Datastore;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::Action;
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
@@ -208,13 +209,14 @@ impl NodeKeys {
         if found.is_none() && record.is_none() {
             return Ok(false);
         }
-        let addresses = found.and_then(|node| node.status?.addresses);
-        let mut addresses = addresses
-            .iter()
-            .flatten()
-            .filter(|it| it.type_ == "InternalIP");
+        let has_address = |own| {
+            found.as_ref().is_some_and(|node| {
+                node.internal_ips()
+                    .any(|address| address == IpAddr::to_canonical(&own))
+            })
+        };
         Ok(key.is_some_and(|key| is_known(record.as_ref(), key))
-            || address.is_some_and(|own| addresses.any(|it| it.address.parse() == Ok(own))))
+            || address.is_some_and(has_address))
     }
 
     /// Where the servers share an etcd: gives `node`'s name to this one, unless another machine has

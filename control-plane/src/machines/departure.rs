@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::{Machines, has_role_label, internal_ips, members, name, store_unavailable};
+use super::{Machines, has_role_label, members, name, store_unavailable};
 use crate::api_servers;
 use crate::members::{Members, RemoveError};
 
@@ -57,10 +57,11 @@ impl Departures {
                 .find(|status| status.member.id == id && !member.is_voter);
             let address =
                 learner.and_then(|status| status.member.address.parse::<SocketAddr>().ok());
-            let ip = address.map(|address| address.ip().to_string());
-            let is_server = nodes.iter().filter(|other| name(other) == node).any(|own| {
-                has_role_label(own) || internal_ips(own).any(|own| Some(own) == ip.as_deref())
-            });
+            let ip = address.map(|address| address.ip());
+            let is_server = nodes
+                .iter()
+                .filter(|other| name(other) == node)
+                .any(|own| has_role_label(own) || own.internal_ips().any(|own| Some(own) == ip));
             if !member.node.as_ref().map_or(is_server, |it| *it == node) {
                 return Err(Status::permission_denied(format!(
                     "member {id} is not known to belong to node {node}"

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cidr::overlaps;
 use pintle_kube_types::nat;
 use pintle_util::sort::{CollectTree as _, Order as _};
@@ -77,7 +78,7 @@ impl Claim {
             name: node.metadata.name.clone().unwrap_or_default(),
             created: node.metadata.creation_timestamp.as_ref().map(|time| time.0),
             cidrs: Vec::from_iter(cidrs),
-            addresses: internal_ips(node),
+            addresses: node.internal_ips().collect(),
             external: nat::external_ip(node),
         }
     }
@@ -97,12 +98,6 @@ impl Peer {
         let cidrs = self.claim.cidrs.iter().copied();
         cidrs.filter(|cidr| !self.ignored.contains(cidr))
     }
-}
-
-pub(crate) fn internal_ips(node: &Node) -> Vec<IpAddr> {
-    let addresses = node.status.iter().flat_map(|status| &status.addresses);
-    let internal = addresses.flatten().filter(|it| it.type_ == "InternalIP");
-    internal.filter_map(|it| it.address.parse().ok()).collect()
 }
 
 impl PodCidrs {

@@ -227,12 +227,8 @@ impl Names {
     }
 
     fn add_node(&mut self, node: &Node) {
-        let addresses = node.status.iter().flat_map(|status| &status.addresses);
-        for address in addresses.flatten() {
-            if let ("InternalIP", Ok(ip)) = (&*address.type_, address.address.parse()) {
-                let name = node.metadata.name.clone().unwrap_or_default();
-                self.nodes.insert(ip, name);
-            }
+        for address in node.internal_ips() {
+            self.nodes.insert(address, node.name().to_owned());
         }
     }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::nat::{external_ip, observed};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::sort::CollectTree as _;
@@ -12,7 +13,7 @@ use pintle_view::health;
 
 use super::{Networking, wireguard};
 use crate::links::{HostLink, HostLinks};
-use crate::network::{PeerRoute, Site, internal_ips};
+use crate::network::{PeerRoute, Site};
 
 /// Nodes that the check names.
 const NAMED: usize = 5;
@@ -60,12 +61,12 @@ pub(super) fn check(net: &Networking) -> Option<Check> {
 fn misdirected(nodes: &[Arc<Node>]) -> Option<Check> {
     let mut owners = BTreeMap::new();
     for node in nodes {
-        owners.extend(internal_ips(node).into_iter().map(|it| (it, name(node))));
+        owners.extend(node.internal_ips().map(|it| (it, name(node))));
     }
     let found = nodes.iter().filter_map(|node| {
         let address = IpAddr::V4(external_ip(node)?);
         let owner = owners.get(&address)?;
-        (!internal_ips(node).contains(&address)).then(|| {
+        (!node.internal_ips().any(|own| own == address)).then(|| {
             let node = name(node);
             format!("the ExternalIP {address} of node {node} is the InternalIP of node {owner}, so tunnel traffic sent there does not reach {node}")
         })

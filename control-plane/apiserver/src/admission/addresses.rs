@@ -18,6 +18,7 @@ use pintle_api::auth::UserInfo;
 use pintle_api::config::ApiConfig;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::external::{
@@ -250,7 +251,7 @@ impl Addresses {
     /// Other nodes would send the address's traffic to this one as to a peer. A tenant can request the address of
     /// a machine that joins later, so a Service keeps no node from registering or from reporting its other status.
     async fn check_node(&self, review: &mut Review<'_>, node: &mut Object) -> Result<(), Status> {
-        let added = &internal_ips(node) - &review.old.map_or_default(internal_ips);
+        let added = &internal_ip_set(node) - &review.old.map_or_default(internal_ip_set);
         if added.is_empty() {
             return Ok(());
         }
@@ -356,13 +357,7 @@ impl Addresses {
         let nodes = self.lister.informer::<Node>();
         nodes.synced().await;
         for node in nodes.list() {
-            let addresses = node
-                .status
-                .iter()
-                .flat_map(|it| it.addresses.iter().flatten());
-            let internal = addresses.filter(|it| it.type_ == "InternalIP");
-            let parsed = internal.filter_map(|it| it.address.parse::<IpAddr>().ok());
-            reserved.peers.extend(parsed);
+            reserved.peers.extend(node.internal_ips());
         }
         reserved.is_fencing_off = self.settings()?.fencing != Some(true);
         Ok(())
@@ -398,11 +393,8 @@ fn check_api_service(old: Option<&Object>, new: &Object) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn internal_ips(node: &Object) -> BTreeSet<IpAddr> {
-    let all = items(at(node, "/status/addresses")).iter();
-    all.filter(|it| it["type"] == "InternalIP")
-        .filter_map(|it| Some(text(&it["address"]).parse::<IpAddr>().ok()?.to_canonical()))
-        .collect_tree()
+pub(super) fn internal_ip_set(node: &Object) -> BTreeSet<IpAddr> {
+    node.internal_ips().collect_tree()
 }
 
 fn external_ips(service: &Object) -> BTreeSet<&str> {

@@ -12,6 +12,7 @@ use pintle_api::config::ApiConfig;
 use pintle_api::storage::lister::Lister;
 use pintle_api::table::format::first_three;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::announce::Report;
 use pintle_kube_types::cluster_config::{
     API_ADDRESS, GROUP, PLURAL, POOLS, Protections, RANGES, Spec,
@@ -290,9 +291,7 @@ impl ClusterConfig {
             taken.push((*cidr, "pods and ClusterIPs".to_owned()));
         }
         for node in self.lister.list_decoded("", "nodes", None)? {
-            let all = items(at(&node, "/status/addresses")).iter();
-            let internal = all.filter(|it| it["type"] == "InternalIP");
-            for own in internal.filter_map(|it| address(&it["address"])) {
+            for own in node.internal_ips() {
                 taken.push((own.into(), format!("node {}", node.key())));
             }
         }

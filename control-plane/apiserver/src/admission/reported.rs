@@ -10,12 +10,13 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::outbound::pod_ips;
 use pintle_api::storage::lister::Lister;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::nat::CONTESTED;
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
 
-use super::addresses::internal_ips;
+use super::addresses::internal_ip_set;
 use super::service_addresses;
 
 const BY_INTERNAL_IP: &str = "canonical-internal-ip";
@@ -64,23 +65,21 @@ fn is_listed(list: Option<&str>, address: IpAddr) -> bool {
 
 /// The values of [`BY_INTERNAL_IP`].
 fn canonical_ips(node: &Node) -> Vec<String> {
-    let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
-    all.filter(|it| it.type_ == "InternalIP")
-        .filter_map(|it| it.address.parse::<IpAddr>().ok())
-        .map(|address| address.to_canonical().to_string())
+    node.internal_ips()
+        .map(|address| address.to_string())
         .collect()
 }
 
 impl ReportedAddresses {
     async fn record_contested(&self, review: &Review<'_>, node: &mut Object) {
-        let before = review.old.map_or_default(internal_ips);
+        let before = review.old.map_or_default(internal_ip_set);
         let marked = review.old.and_then(|old| old.annotation(CONTESTED));
         // An update of the Node itself does not store the status that it carries.
         let keeps_status = review.old.is_some() && review.attributes.subresource.is_none();
         let mut contested = if keeps_status {
             before.clone()
         } else {
-            internal_ips(node)
+            internal_ip_set(node)
         };
         contested.retain(|it| !before.contains(it) || is_listed(marked, *it));
         if !contested.is_empty() {

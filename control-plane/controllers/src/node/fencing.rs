@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -490,10 +491,11 @@ fn has_annotations(node: &Node) -> bool {
 }
 
 fn as_witness(node: &Node) -> Option<Peer> {
-    let addresses = node.status.as_ref()?.addresses.iter().flatten();
-    let mut internal = addresses.filter(|it| it.type_ == "InternalIP");
     let is_fit = Report::of(node)?.is_witness && node.is_ready();
-    let address = internal.find_map(|it| it.address.parse().ok())?;
+    let address = node.internal_ips().find_map(|address| match address {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    })?;
     is_fit.then(|| Peer {
         name: objects::name(&node.metadata).to_owned(),
         address,

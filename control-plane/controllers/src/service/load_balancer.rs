@@ -482,12 +482,7 @@ fn choose(addresses: &[IpAddr], assigned: Option<String>, nodes: &[Arc<Node>]) -
 
 /// A node's addresses with their prefix lengths. Until its agent reports them, only its InternalIPs are known.
 fn subnets(node: &Node) -> Vec<IpNet> {
-    let all = node
-        .status
-        .iter()
-        .flat_map(|it| it.addresses.iter().flatten());
-    let internal = all.filter(|it| it.type_ == "InternalIP");
-    let internal = internal.filter_map(|it| it.address.parse::<IpAddr>().ok());
+    let internal = node.internal_ips();
     let links = Report::of(node).into_iter().flat_map(|it| it.links);
     internal.map(IpNet::from).chain(links).collect()
 }

@@ -17,10 +17,15 @@ pub trait NodeFields: Conditions {
     /// The items of `status.addresses` that have this type, in their order.
     fn addresses(&self, type_: &str) -> impl Iterator<Item = &str>;
 
-    /// Its valid InternalIPs, the primary one first. As in Go, an IPv4-mapped address is the IPv4 address.
-    fn internal_ips(&self) -> impl Iterator<Item = IpAddr> {
-        let parsed = self.addresses("InternalIP").flat_map(str::parse::<IpAddr>);
+    /// Those of them that are IP addresses. As in Go, an IPv4-mapped address is the IPv4 address.
+    fn ips(&self, type_: &str) -> impl Iterator<Item = IpAddr> {
+        let parsed = self.addresses(type_).flat_map(str::parse::<IpAddr>);
         parsed.map(|address| address.to_canonical())
+    }
+
+    /// Its InternalIPs, the primary one first.
+    fn internal_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.ips("InternalIP")
     }
 }
 

@@ -10,6 +10,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, OptionFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use ipnet::IpNet;
+use pintle_kube_types::access::prelude::*;
 use pintle_progress::Hint;
 use pintle_util::sort::CollectTree as _;
 use pintle_view::journal::Changes;
@@ -22,7 +23,6 @@ use super::signal::{Listener, Received, Signal};
 use super::state::State;
 use super::{Choice, Choices, Mode, Path, PathReport, gateway};
 use crate::cidr::ALL_V4;
-use crate::network::internal_ips;
 
 /// The least time between two periodic measurements, and between two urgent ones.
 const SPACING: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(25)];
@@ -281,9 +281,7 @@ impl Prober {
 
 /// The IPv4 address by which the peers know this node.
 fn own_address(cluster: &ClusterState) -> Option<IpAddr> {
-    internal_ips(&*cluster.node()?)
-        .into_iter()
-        .find(IpAddr::is_ipv4)
+    cluster.node()?.internal_ips().find(IpAddr::is_ipv4)
 }
 
 #[cfg(test)]

@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::{CollectTree as _, Order as _};
 
 use super::{Checker, External, Kind, Scope};
 use crate::network::paths::{PathStatus, gateway};
-use crate::network::{Direction, PodCidrs, internal_ips, isolating};
+use crate::network::{Direction, PodCidrs, isolating};
 use crate::observe::tiers;
 use crate::service::cluster::{ClusterServices, PROXY_NAME, is_proxied};
 
@@ -140,7 +141,7 @@ impl<'a> Cluster<'a> {
 
 fn named_addresses(node: &Node) -> Vec<(String, IpAddr)> {
     let name = node.metadata.name.clone().unwrap_or_default();
-    let internal = internal_ips(node).into_iter();
+    let internal = node.internal_ips();
     internal
         .filter(|it| !it.is_loopback())
         .map(|it| (name.clone(), it))

@@ -71,11 +71,11 @@ impl Told {
 impl Viewpoint {
     fn of(own: &Node, reserved: Option<Vec<IpNet>>) -> Self {
         let mut local = NodeFrontends::of(own).addresses;
-        local.extend(stated(own, "InternalIP"));
+        local.extend(own.internal_ips());
         Self {
             reserved,
             local,
-            external: stated(own, EXTERNAL_IP),
+            external: own.ips(EXTERNAL_IP).collect(),
         }
     }
 
@@ -92,8 +92,8 @@ impl Viewpoint {
 
     fn addresses(&self, node: &Node) -> NodeAddresses {
         let mut all = NodeAddresses {
-            internal: stated(node, "InternalIP"),
-            external: stated(node, EXTERNAL_IP),
+            internal: node.internal_ips().collect(),
+            external: node.ips(EXTERNAL_IP).collect(),
             ..NodeAddresses::default()
         };
         let Some(reserved) = &self.reserved else {
@@ -150,15 +150,6 @@ fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     let specs = node.spec.iter();
     let texts = specs.flat_map(|it| it.pod_cidrs.iter().flatten().chain(&it.pod_cidr));
     texts.filter_map(|it| crate::cidr::parse(it)).collect()
-}
-
-/// The addresses of one type in the Node's status.
-fn stated(node: &Node, kind: &str) -> Vec<IpAddr> {
-    let all = node.status.iter();
-    let all = all.flat_map(|status| status.addresses.iter().flatten());
-    let own = all.filter(|address| address.type_ == kind);
-    own.filter_map(|address| address.address.parse().ok())
-        .collect()
 }
 
 #[cfg(test)]

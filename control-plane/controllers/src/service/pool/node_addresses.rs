@@ -45,14 +45,7 @@ pub(in crate::service) struct NodeHost {
 impl NodeHost {
     pub(in crate::service) fn of(node: &Node) -> Self {
         let of_type = |kind: &str| {
-            let all = node
-                .status
-                .iter()
-                .flat_map(|it| it.addresses.iter().flatten());
-            let parsed = all
-                .filter(|it| it.type_ == kind)
-                .filter_map(|it| it.address.parse::<IpAddr>().ok());
-            parsed
+            node.ips(kind)
                 .filter(|it| cidr::unroutable((*it).into()).is_none())
                 .collect()
         };
