@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
-use k8s_openapi::api::core::v1::{Namespace, PodTemplateSpec};
+use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, Informer, PodView, object_key};
+use pintle_kube_types::access::Workload;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_dns::{self, ClusterDns};
 use pintle_kube_types::{LabelSelector, egress};
@@ -57,7 +58,8 @@ impl Subject {
         })
     }
 
-    fn of_template(kind: &str, owner: &ObjectMeta, template: &PodTemplateSpec) -> Option<Self> {
+    fn of_workload(kind: &str, owner: &ObjectMeta, workload: &dyn Workload) -> Option<Self> {
+        let template = workload.template();
         let labels = template.metadata.as_ref().and_then(|it| it.labels.clone());
         (template.spec.as_ref()?.host_network != Some(true)).then(|| Self {
             name: format!("{kind} {}", object_key(owner)),
@@ -110,31 +112,17 @@ impl Workloads {
     fn subjects(&self, namespace: &str) -> Vec<Subject> {
         let pods = self.pods.list_namespace(namespace);
         let mut all: Vec<_> = pods.iter().filter_map(|it| Subject::of_pod(it)).collect();
-        all.extend(
-            self.cron_jobs
-                .list_namespace(namespace)
-                .iter()
-                .filter_map(|it| {
-                    let job = it.spec.job_template.spec.as_ref()?;
-                    Subject::of_template("cronjob", &it.metadata, &job.template)
-                }),
-        );
+        for job in self.cron_jobs.list_namespace(namespace) {
+            all.extend(Subject::of_workload("cronjob", &job.metadata, &*job));
+        }
         for idle in self.deployments.list_namespace(namespace) {
             if idle.spec.replicas == Some(0) {
-                all.extend(Subject::of_template(
-                    "deployment",
-                    &idle.metadata,
-                    &idle.spec.template,
-                ));
+                all.extend(Subject::of_workload("deployment", &idle.metadata, &*idle));
             }
         }
         for idle in self.stateful_sets.list_namespace(namespace) {
             if idle.spec.replicas == Some(0) {
-                all.extend(Subject::of_template(
-                    "statefulset",
-                    &idle.metadata,
-                    &idle.spec.template,
-                ));
+                all.extend(Subject::of_workload("statefulset", &idle.metadata, &*idle));
             }
         }
         all

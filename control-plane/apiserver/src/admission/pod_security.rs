@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::audit;
 use pintle_api::storage::lister::Lister;
+use pintle_kube_types::access::template_pointer;
 use pintle_kube_types::pod_security::{Exemptions, PodSecurity as Setting};
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
@@ -52,11 +53,7 @@ impl Plugin for PodSecurity {
 fn pod_pointer(review: &Review<'_>) -> Option<&'static str> {
     match review.attributes.target() {
         ("", "pods", None | Some("ephemeralcontainers")) => Some(""),
-        ("", "podtemplates", None) => Some("/template"),
-        ("", "replicationcontrollers", None)
-        | ("apps", "daemonsets" | "deployments" | "replicasets" | "statefulsets", None)
-        | ("batch", "jobs", None) => Some("/spec/template"),
-        ("batch", "cronjobs", None) => Some("/spec/jobTemplate/spec/template"),
+        (group, _, None) => template_pointer(group, &review.attributes.resource.kind),
         _ => None,
     }
 }
