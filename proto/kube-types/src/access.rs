@@ -9,6 +9,8 @@ mod container;
 mod meta;
 mod node;
 mod pod;
+#[cfg(test)]
+mod tests;
 mod workload;
 mod zero;
 
