@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceHealth, ResourceStatus};
+use pintle_kube_types::access::prelude::*;
 use pintle_proto::deviceplugin::registration_server::RegistrationServer;
 use pintle_proto::podresources::pod_resources_lister_server::PodResourcesListerServer;
 use pintle_supervisor::work;
@@ -276,7 +277,7 @@ impl Devices {
 
     /// Adds `allocatedResourcesStatus`. A pod that has released its devices keeps that of `before`.
     pub fn report(&self, pod: &Pod, status: &mut PodStatus, before: Option<&PodStatus>) {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let (inventory, ledger) = (self.0.inventory.borrow(), self.0.ledger.borrow());
         for container in status.container_statuses.iter_mut().flatten() {
             let grants = ledger.of(uid).iter();

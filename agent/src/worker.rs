@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::error::chain;
 use pintle_view::resources::allocation::Allocation;
 use pintle_volumes::downward::Downward;
@@ -103,7 +104,7 @@ impl Worker {
         pod: &Arc<Pod>,
         inbox: mpsc::UnboundedReceiver<Message>,
     ) -> Self {
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let uid = pod.uid().to_owned();
         let directory = handles.dirs.pod(&uid);
         let (_, facts) = record::read(&directory);
         let record = Record::open(directory);
@@ -390,12 +391,10 @@ impl Worker {
             return self.handles.cluster.state.set_static_status(&pod, status);
         }
         let meta = &pod.metadata;
-        self.handles.cluster.status.publish(
-            meta.namespace.as_deref().unwrap_or_default(),
-            meta.name.as_deref().unwrap_or_default(),
-            &self.uid,
-            status,
-        );
+        self.handles
+            .cluster
+            .status
+            .publish(meta.namespace(), meta.name(), &self.uid, status);
     }
 
     fn downward(&self) -> Downward {

@@ -40,10 +40,6 @@ pub struct Machines {
     pub(crate) keys: NodeKeys,
 }
 
-fn name(node: &Node) -> &str {
-    node.metadata.name.as_deref().unwrap_or_default()
-}
-
 fn has_role_label(node: &Node) -> bool {
     node.metadata
         .labels
@@ -67,10 +63,10 @@ pub(crate) async fn members(
         let mut found = nodes.iter().filter(|node| {
             has_role_label(node)
                 && node.internal_ips().any(|own| own == ip)
-                && running.values().all(|it| it.node != name(node))
+                && running.values().all(|it| it.node != node.name())
         });
         let first = found.next()?;
-        found.next().is_none().then(|| name(first).to_owned())
+        found.next().is_none().then(|| first.name().to_owned())
     };
     let statuses = group.member_statuses().await;
     let members = statuses.iter().map(|status| {
@@ -164,7 +160,7 @@ impl Machines {
                 )
             }
         };
-        let found = nodes.iter().find(|it| name(it) == node);
+        let found = nodes.iter().find(|it| it.name() == node);
         let mut plan = MachinePlan {
             exists: found.is_some(),
             is_ready: found.is_some_and(Node::is_ready),

@@ -46,10 +46,6 @@ struct Evidence {
     marked: BTreeSet<String>,
 }
 
-fn name(node: &Node) -> &str {
-    node.metadata.name.as_deref().unwrap_or_default()
-}
-
 /// The report of any other node may be out of date.
 fn is_witness(node: &Node) -> bool {
     node.is_ready() && !is_unreachable(node)
@@ -63,7 +59,7 @@ impl Evidence {
         else {
             return;
         };
-        let name = name(node);
+        let name = node.name();
         self.reports.remove(name);
         self.marked.remove(name);
         let Some(node) = self.nodes.get(name) else {
@@ -89,7 +85,7 @@ impl Evidence {
         }
         suspects.retain(|node, witnesses| {
             let could_confirm =
-                |it: &Arc<Node>| is_witness(it) && ![*node, &self.own].contains(&name(it));
+                |it: &Arc<Node>| is_witness(it) && ![*node, &self.own].contains(&it.name());
             self.nodes.get(node).is_some()
                 && (witnesses.len() >= QUORUM
                     || self.marked.contains(*node)
@@ -145,13 +141,13 @@ pub(crate) async fn run(client: Client, agents: &dyn NodeProxy, own: String) {
         let concerned: BTreeSet<&str> = concerned.collect_tree();
         let mut writes = Vec::new();
         for node in concerned.into_iter().filter_map(|it| nodes.get(it)) {
-            let mut witnesses = suspects.get(name(&node));
+            let mut witnesses = suspects.get(node.name());
             if witnesses.is_some() {
-                let has_session = *sessions.entry(name(&node).to_owned()).or_default();
-                if checking.insert(name(&node).to_owned()) {
+                let has_session = *sessions.entry(node.name().to_owned()).or_default();
+                if checking.insert(node.name().to_owned()) {
                     let is_overdue = node.is_disconnected();
                     let delay = has_session.map(|_| RECHECK[usize::from(is_overdue)]);
-                    checks.push(check(agents, name(&node).to_owned(), delay));
+                    checks.push(check(agents, node.name().to_owned(), delay));
                 }
                 let Some(has_session) = has_session else {
                     continue;
@@ -209,10 +205,10 @@ async fn mark(
             "lastTransitionTime": Time(client.now()),
         }]},
     }));
-    let written = client.patch_raw::<Node>(None, name(&node), &patch, Some("status"));
+    let written = client.patch_raw::<Node>(None, node.name(), &patch, Some("status"));
     match written.await {
         Ok(_) => {
-            tracing::info!(node = name(&node), "{event}: {message}");
+            tracing::info!(node = node.name(), "{event}: {message}");
             let regarding = ObjectReference {
                 api_version: Some("v1".to_owned()),
                 kind: Some("Node".to_owned()),
@@ -226,7 +222,7 @@ async fn mark(
         // The informer is about to deliver the newer Node.
         Err(error) if error.is_conflict() || error.is_not_found() => true,
         Err(error) => {
-            tracing::warn!(node = name(&node), %error, "failed to write the condition {CONDITION}");
+            tracing::warn!(node = node.name(), %error, "failed to write the condition {CONDITION}");
             pintle_supervisor::retrying("write a Node's reachability", &error, RETRY);
             false
         }

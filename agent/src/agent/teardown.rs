@@ -11,7 +11,7 @@ use pintle_kube_types::access::prelude::*;
 use pintle_util::error::chain;
 use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterState;
-use pintle_view::pod::{is_host_network, termination_grace};
+use pintle_view::pod::termination_grace;
 use pintle_view::resources::priority;
 use pintle_volumes::VolumeError;
 use pintle_volumes::freeze::Freezer;
@@ -207,7 +207,7 @@ impl Node<'_> {
             container_id: container.id.clone(),
             container: spec.clone(),
             pod_ip: facts.and_then(|it| it.ips.first().copied()),
-            node: is_host_network(pod).then(|| self.config.node_address()),
+            node: pod.host_network().then(|| self.config.node_address()),
             freezer: Freezer::default(),
         };
         if hooks::run(hook, &target).await.is_err() {

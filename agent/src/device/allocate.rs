@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 use pintle_proto::deviceplugin::{
     AllocateRequest, ContainerAllocateRequest, ContainerPreferredAllocationRequest,
     PreferredAllocationRequest,
@@ -65,7 +66,7 @@ fn shortage(resource: &str, shortage: Shortage) -> AllocateError {
 impl Devices {
     /// Gives the pod its devices durably, or checks those that it has. Idempotent and cancel safe.
     pub async fn allocate(&self, pod: &Pod) -> Result<(), AllocateError> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         for (resource, requests) in ledger::requests(pod) {
             if self.0.inventory.borrow().get(&resource).is_none() {
                 self.recall();

@@ -106,7 +106,7 @@ impl Devices {
         if !has_claims(pod) {
             return Ok(());
         }
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let prepare = async {
             // A pod keeps its devices if the Node's labels change.
             let node = self.0.cluster.node();
@@ -246,7 +246,7 @@ impl Devices {
         container: &Container,
         api: &dyn ControlPlane,
     ) -> Result<Vec<String>, ClaimError> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         // Not so in a sandbox that a release without DRA created.
         let is_prepared = self.0.claims.borrow().is_prepared(uid);
         if !is_prepared && has_claims(pod) {
@@ -259,7 +259,7 @@ impl Devices {
 
     /// Keeps a pod from turning terminal while it has claims: the controller would then deallocate them.
     pub fn defer_end(&self, pod: &Pod, status: &mut PodStatus, before: Option<&PodStatus>) {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         if is_terminal(status.phase.or_zero())
             && terminal_phase(pod).is_none()
             && self.holds_claims(uid)

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::access::prelude::*;
 
 use super::rank::Usage;
 use super::threshold::Signal;
@@ -34,7 +35,7 @@ impl Baseline {
         let is_older =
             (created.zip(self.since)).is_some_and(|(at, since)| at.0.as_second() < since);
         usage.filter(|_| is_older).map_or(0, |usage| {
-            let uid = pod.metadata.uid.clone().unwrap_or_default();
+            let uid = pod.uid().to_owned();
             *self.usage.entry((signal, uid)).or_insert(usage.total)
         })
     }

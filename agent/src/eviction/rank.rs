@@ -120,7 +120,7 @@ pub fn notice(breach: &Breach, pod: &Pod, usage: Option<&Usage>) -> Notice {
     if resource == Resource::Memory
         && let Some(request) = request(pod.spec.as_ref().and_then(|it| it.resources.as_ref()))
     {
-        let offender = pod.metadata.name.as_deref().unwrap_or_default();
+        let offender = pod.name();
         let (offender, used) = blame("Pod", offender, resource.quantity(usage.total), request);
         annotations.extend([("offending_pod", offender), ("offending_pod_usage", used)]);
     }

@@ -99,7 +99,7 @@ impl Manager {
         let record = || fencing::Record::of(&*self.handles.cluster.state.node()?).transpose();
         is_protected(pod)
             && !self.adopted.contains(uid)
-            && pod.metadata.deletion_timestamp.is_none()
+            && !pod.is_deleting()
             && record().is_some_and(|it| it.map_or(true, |it| it.holds_pods(self.boot)))
     }
 
@@ -108,7 +108,7 @@ impl Manager {
         let mut pods = self.handles.cluster.state.pods();
         pods.order_by_cached_key(|pod| {
             let meta = &pod.metadata;
-            let is_new = !self.is_exempt(meta.uid.as_deref().unwrap_or_default(), pod);
+            let is_new = !self.is_exempt(meta.uid(), pod);
             (is_new, meta.creation_timestamp.as_ref().map(|time| time.0))
         });
         pods
@@ -146,7 +146,7 @@ impl Manager {
         let status = pod.status.as_ref();
         self.adopted.contains(uid)
             || status.is_some_and(|status| status.start_time.is_some())
-            || pod.metadata.deletion_timestamp.is_some()
+            || pod.is_deleting()
             || pod.has_ended()
             || self.handles.backends.volumes.manages(uid)
             || record::read(&self.handles.dirs.pod(uid)).1.is_some()

@@ -64,7 +64,7 @@ impl Manager {
         let others: Vec<(&Pod, &Share)> = running
             .filter_map(|other| {
                 let handle = self.workers.get(other.metadata.uid.as_ref()?)?;
-                let is_leaving = handle.is_preempted || other.metadata.deletion_timestamp.is_some();
+                let is_leaving = handle.is_preempted || other.is_deleting();
                 Some((&**other, handle.share.as_ref().filter(|_| !is_leaving)?))
             })
             .collect();
@@ -81,7 +81,7 @@ impl Manager {
         };
         let victims: Vec<Pod> = victims.into_iter().cloned().collect();
         for victim in victims {
-            let uid = victim.metadata.uid.clone().unwrap_or_default();
+            let uid = victim.uid().to_owned();
             let Some(handle) = self.workers.get_mut(&uid) else {
                 continue;
             };

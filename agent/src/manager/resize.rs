@@ -18,8 +18,8 @@ use crate::pod::admission::{self, Share};
 impl Manager {
     /// Queues a pod whose spec differs from its allocation, or withdraws it. A pod keeps its place in the queue.
     pub(super) fn queue_resize(&mut self, pod: &Arc<Pod>) {
-        let is_wanted = (self.workers.get(uid(pod))).is_some_and(|it| !it.allocation.matches(pod))
-            && pod.metadata.deletion_timestamp.is_none()
+        let is_wanted = (self.workers.get(pod.uid())).is_some_and(|it| !it.allocation.matches(pod))
+            && !pod.is_deleting()
             && !pod.has_ended()
             && !is_infeasible(pod);
         let queued = (self.resizes.iter()).position(|it| it.metadata.uid == pod.metadata.uid);
@@ -54,12 +54,12 @@ impl Manager {
             for (pod, new, old) in queued {
                 let others = self.other_shares(&pod);
                 let refusal = admission::check_resize(&new, &old, &node, &others).err();
-                let Some(handle) = self.workers.get_mut(uid(&pod)) else {
+                let Some(handle) = self.workers.get_mut(pod.uid()) else {
                     continue;
                 };
                 match &refusal {
                     Some(it) if it.reason == resize::INFEASIBLE => {}
-                    Some(_) => kept.push(uid(&pod).to_owned()),
+                    Some(_) => kept.push(pod.uid().to_owned()),
                     None => {
                         (handle.share, handle.allocation) = (Some(new), Allocation::desired(&pod));
                     }
@@ -68,7 +68,7 @@ impl Manager {
                 tell(handle, Message::Resize { desired, refusal });
             }
             self.resizes
-                .retain(|pod| kept.iter().any(|it| it == uid(pod)));
+                .retain(|pod| kept.iter().any(|it| it == pod.uid()));
             if kept.len() == before {
                 return;
             }
@@ -79,7 +79,7 @@ impl Manager {
     /// priority, by QoS class, and by the time that they have waited.
     fn in_order(&self) -> Vec<(Arc<Pod>, Share, Share)> {
         let with_shares = self.resizes.iter().filter_map(|pod| {
-            let handle = self.workers.get(uid(pod))?;
+            let handle = self.workers.get(pod.uid())?;
             let current = self.handles.cluster.state.pod(&handle.key);
             current.filter(|it| it.metadata.uid == pod.metadata.uid)?;
             Some((pod.clone(), Share::of(pod), handle.share.clone()?))
@@ -104,10 +104,6 @@ fn is_infeasible(pod: &Pod) -> bool {
             && it.reason.as_deref() == Some(resize::INFEASIBLE)
             && it.observed_generation == pod.metadata.generation
     })
-}
-
-fn uid(pod: &Pod) -> &str {
-    pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use pintle_datapath::links::{LastAddress, NodeAddress};
+use pintle_kube_types::access::prelude::*;
 use pintle_proto::admin::{Check, Health};
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats::NODE_IP;
@@ -61,7 +62,7 @@ pub(crate) fn delay(address: &NodeAddress, pod: &Pod, container: &Container) -> 
     let mut fields = variables.filter_map(|it| it.value_from.as_ref()?.field_ref.as_ref());
     let has_address = fields.any(|it| match it.field_path.as_str() {
         "status.hostIP" | "status.hostIPs" => true,
-        "status.podIP" | "status.podIPs" => pintle_view::pod::is_host_network(pod),
+        "status.podIP" | "status.podIPs" => pod.host_network(),
         _ => false,
     });
     cause(address).filter(|_| has_address)

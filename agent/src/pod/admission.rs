@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::access::{Containers as _, HostPort};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Quantity, device_claims, placement, resize, resource_list};
 use pintle_util::sort::CollectTree as _;
 
@@ -126,7 +127,7 @@ pub fn check_fit(
     others: &[&Share],
 ) -> Result<(), Rejection> {
     check_resources(share, node, others)?;
-    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let name = node.name();
     if !placement::allows(pod, name, node.metadata.labels.as_ref()) {
         return Err(Rejection::predicate(
             "NodeAffinity",

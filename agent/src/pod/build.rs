@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
     Capabilities, Container, Pod, PodSecurityContext, SecurityContext,
 };
 use oci_spec::image::ImageConfiguration;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::sysctl::normalize;
 use pintle_reason::NON_ROOT;
 use pintle_shim::protocol::CallError;
@@ -15,7 +16,7 @@ use pintle_shim::spec::{
     default_masked_paths, default_readonly_paths,
 };
 use pintle_util::sort::CollectTree as _;
-use pintle_view::pod::{HOST_NAME_MAX, is_host_network, kernel_host_name};
+use pintle_view::pod::{HOST_NAME_MAX, kernel_host_name};
 use pintle_view::resources::{self, NodeResources};
 
 use super::environment::{CommandError, expand_command};
@@ -75,11 +76,11 @@ pub fn sandbox(
     let flag = |value: Option<bool>| value.unwrap_or(false);
     let security = spec.and_then(|spec| spec.security_context.as_ref());
     SandboxSpec {
-        pod_uid: pod.metadata.uid.clone().unwrap_or_default(),
-        namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-        name: pod.metadata.name.clone().unwrap_or_default(),
+        pod_uid: pod.uid().to_owned(),
+        namespace: pod.namespace().to_owned(),
+        name: pod.name().to_owned(),
         hostname: kernel_host_name(pod, cluster_domain),
-        host_network: is_host_network(pod),
+        host_network: pod.host_network(),
         host_pid: flag(spec.and_then(|spec| spec.host_pid)),
         host_ipc: flag(spec.and_then(|spec| spec.host_ipc)),
         share_process_namespace: flag(spec.and_then(|spec| spec.share_process_namespace)),

@@ -9,6 +9,7 @@ mod selinux;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSecurityContext, SecurityContext};
+use pintle_kube_types::access::prelude::*;
 use pintle_shim::spec::{ContainerSpec, Seccomp};
 
 use self::apparmor::{AppArmor, AppArmorError};
@@ -96,7 +97,7 @@ impl Confinement {
         );
         match (options.filter(|it| selinux::is_set(it)), &self.selinux) {
             (Some(options), Some(host)) if !spec.privileged => {
-                let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+                let uid = pod.uid();
                 let labels = host.labels(uid, options)?;
                 let labelling = |name: &str| volumes.labelling(pod, name);
                 selinux::relabel_volumes(pod, container, &spec.mounts, &labels.files, labelling)

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, EnvVarSource, FileKeySelector, Pod, Secret, Service,
 };
 use pintle_host::budget::{Budget, Exceeded};
+use pintle_kube_types::access::prelude::*;
 use pintle_reason::{NO_CONFIG_MAP, NO_KEY, NO_SECRET, Reason};
 use pintle_view::Unreadable;
 use pintle_volumes::downward::{Downward, DownwardError, expand, field_value, resource_value};
@@ -200,7 +201,7 @@ fn value_from(
     downward: &Downward,
     sources: &dyn Sources,
 ) -> Result<Option<Vec<u8>>, EnvironmentError> {
-    let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+    let namespace = pod.namespace().to_owned();
     if let Some(field) = &source.field_ref {
         return Ok(Some(field_value(pod, field, downward)?.into()));
     }
@@ -291,7 +292,7 @@ fn service_variables(namespace: &str, services: &[Arc<Service>], links: bool) ->
     let mut by_name = BTreeMap::new();
     for service in services {
         let meta = &service.metadata;
-        let name = meta.name.as_deref().unwrap_or_default();
+        let name = meta.name();
         let own = meta.namespace.as_deref() == Some(namespace);
         let master = meta.namespace.as_deref() == Some("default") && name == "kubernetes";
         if !(own && links || master) {

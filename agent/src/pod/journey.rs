@@ -94,8 +94,8 @@ impl Journeys {
             return known;
         }
         let journey = Journey(Arc::new(Mutex::new(Timeline {
-            uid: pod.metadata.uid.clone().unwrap_or_default(),
-            name: pod.metadata.name.clone().unwrap_or_default(),
+            uid: pod.uid().to_owned(),
+            name: pod.name().to_owned(),
             received_us: received().map(Timestamp::as_microsecond),
             ..Timeline::default()
         })));

@@ -270,7 +270,7 @@ impl Machine {
     }
 
     fn uid(&self) -> &str {
-        self.pod.metadata.uid.as_deref().unwrap_or_default()
+        self.pod.uid()
     }
 
     /// The grace period of the whole pod, which is at least a second.

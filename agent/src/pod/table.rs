@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use parking_lot::{Mutex, RwLock};
+use pintle_kube_types::access::prelude::*;
 use pintle_proto::admin::PodSummary;
 use pintle_util::sort::Order as _;
 use tokio::sync::watch;
@@ -64,7 +65,7 @@ pub struct PodEntry {
 impl PodEntry {
     /// The pod's UID.
     pub fn uid(&self) -> &str {
-        self.pod.metadata.uid.as_deref().unwrap_or_default()
+        self.pod.uid()
     }
 }
 
@@ -191,9 +192,9 @@ impl PodTable {
             .map(|status| u32::try_from(status.restart_count).unwrap_or_default())
             .sum();
         let summary = PodSummary {
-            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-            name: pod.metadata.name.clone().unwrap_or_default(),
-            phase: if pod.metadata.deletion_timestamp.is_some() {
+            namespace: pod.namespace().to_owned(),
+            name: pod.name().to_owned(),
+            phase: if pod.is_deleting() {
                 "Terminating".to_owned()
             } else {
                 status.phase.clone().unwrap_or_default()

@@ -11,8 +11,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_inotify::DirectoryWatch;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::{CollectTree as _, Order as _};
-use pintle_view::static_pod::{FILE, annotation, is_static};
+use pintle_view::static_pod::{FILE, is_static};
 use tokio::time::timeout;
 
 use super::manifest::{self, ManifestError};
@@ -77,7 +78,7 @@ impl Directory {
         let recorded = uids.iter().filter_map(|uid| {
             let (pod, facts) = record::read(&pods_dir.join(uid));
             let pod = pod.filter(|pod| is_static(pod) && facts.is_none_or(|it| !it.gone))?;
-            let file = PathBuf::from(annotation(&pod, FILE)?);
+            let file = PathBuf::from(pod.annotation(FILE)?);
             Some((file, Arc::new(pod)))
         });
         Self {

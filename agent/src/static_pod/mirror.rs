@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::backoff::Backoff;
-use pintle_view::static_pod::{MIRROR, annotation};
+use pintle_view::static_pod::MIRROR;
 use pintle_view::{ClusterState, ControlPlane as _, RequestError};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -34,15 +35,15 @@ pub(super) enum Step {
 
 /// What is to be done about a name, given its static pod and its pod in the API.
 pub(super) fn step(own: Option<&Pod>, stored: Option<&Pod>) -> Option<Step> {
-    let uid = |pod: &Pod| pod.metadata.uid.clone().unwrap_or_default();
+    let uid = |pod: &Pod| pod.uid().to_owned();
     let Some(stored) = stored else {
         return own.map(|own| Step::Create(uid(own)));
     };
     let delete = Some(Step::Delete(uid(stored)));
-    if stored.metadata.deletion_timestamp.is_some() {
+    if stored.is_deleting() {
         return delete;
     }
-    match (own, annotation(stored, MIRROR)) {
+    match (own, stored.annotation(MIRROR)) {
         // An ordinary pod. One that a static pod has displaced would stay Ready with a released address.
         (own, None) => own.and(delete),
         (Some(own), Some(of)) if of == uid(own) => {
@@ -63,8 +64,8 @@ fn mirror_of(own: &Pod, node: &Node) -> Pod {
     mirror.metadata.owner_references = Some(vec![OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Node".to_owned(),
-        name: node.metadata.name.clone().unwrap_or_default(),
-        uid: node.metadata.uid.clone().unwrap_or_default(),
+        name: node.name().to_owned(),
+        uid: node.uid().to_owned(),
         controller: Some(true),
         block_owner_deletion: None,
     }]);
@@ -128,13 +129,13 @@ impl Mirrors {
         let _busy = pintle_supervisor::busy();
         let mut before = std::mem::take(&mut self.attempts);
         let node = self.state.node();
-        let Some(node) = node.filter(|it| it.metadata.deletion_timestamp.is_none()) else {
+        let Some(node) = node.filter(|it| !it.is_deleting()) else {
             return;
         };
         let mut published = HashSet::new();
         let had_mirror = std::mem::take(&mut self.mirrored);
         for (key, [own, stored]) in self.state.static_pods() {
-            let mirrored = stored.as_deref().and_then(|it| annotation(it, MIRROR));
+            let mirrored = stored.as_deref().and_then(|it| it.annotation(MIRROR));
             self.mirrored.extend(mirrored.map(str::to_owned));
             let Some(step) = step(own.as_deref(), stored.as_deref()) else {
                 published.extend(own.zip(stored).and_then(|it| self.publish(&it.0, &it.1)));

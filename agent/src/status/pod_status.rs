@@ -30,7 +30,7 @@ pub type HostAddresses = [IpAddr];
 /// A pod in the host's network follows the node's addresses.
 pub fn pod_ips<'a>(machine: &'a Machine, host: &'a HostAddresses) -> &'a [IpAddr] {
     let own = &machine.facts().ips;
-    if pintle_view::pod::is_host_network(machine.pod()) && !own.is_empty() {
+    if machine.pod().host_network() && !own.is_empty() {
         host
     } else {
         own

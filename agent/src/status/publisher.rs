@@ -215,7 +215,7 @@ impl StatusPublisher {
                 let pods = state.api_pods();
                 let mut entries = self.0.entries.lock();
                 for pod in pods {
-                    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+                    let uid = pod.uid();
                     if let Some(entry) = entries.get_mut(uid) {
                         entry.gone = false;
                         entry

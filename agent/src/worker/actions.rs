@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 use pintle_datapath::network::PodNetwork;
+use pintle_kube_types::access::prelude::*;
 use pintle_shim::spec::SandboxSpec;
 use pintle_util::error::chain;
-use pintle_view::pod::is_host_network;
 use pintle_view::{Announcement, Clock, ClusterState, EventSink, RequestError};
 use pintle_volumes::logs;
 use tokio_util::sync::CancellationToken;
@@ -186,7 +186,10 @@ impl Worker {
             container_id: id.to_owned(),
             container: self.machine.container(container)?.clone(),
             pod_ip: self.machine.facts().ips.first().copied(),
-            node: is_host_network(self.machine.pod())
+            node: self
+                .machine
+                .pod()
+                .host_network()
                 .then(|| self.handles.settings.address.clone()),
             freezer: self.handles.backends.volumes.freezer.clone(),
         }))
@@ -331,7 +334,7 @@ impl Worker {
             old.abort();
         }
         let run = id.clone();
-        let deleted = pod.metadata.deletion_timestamp.is_some() && !self.machine.facts().gone;
+        let deleted = pod.is_deleting() && !self.machine.facts().gone;
         let task = self.task(async move {
             let began = handles.cluster.clock.now();
             let mut hooked = false;
@@ -485,7 +488,7 @@ async fn start_sandbox(handles: &Handles, pod: &Pod, replace: bool) -> Event {
         Ok(handler) => handler,
         Err(refusal) => return refusal,
     };
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.uid();
     if replace && let Err(error) = handles.backends.sandboxes.remove_sandbox(uid).await {
         return Event::SandboxFailed {
             message: chain(&error),
@@ -541,12 +544,12 @@ async fn attach_network(handles: &Handles, pod: &Pod) -> Event {
 }
 
 async fn attach_primary_network(handles: &Handles, pod: &Pod) -> Event {
-    if is_host_network(pod) {
+    if pod.host_network() {
         return Event::NetworkReady {
             ips: handles.settings.address.reported(),
         };
     }
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.uid();
     let netns = handles
         .backends
         .sandboxes
@@ -631,7 +634,7 @@ pub(super) async fn tear_down(
         .await
         .map_err(|error| format!("failed to unprepare dynamic resources: {}", chain(&error)))?;
     let network = async {
-        if is_host_network(pod) {
+        if pod.host_network() {
             return Ok(());
         }
         backends.networks.detach(uid).await
@@ -657,11 +660,7 @@ async fn finalize(cluster: &Cluster, pod: &Pod, uid: &str) -> Event {
     let meta = &pod.metadata;
     let result = cluster
         .control_plane
-        .finalize_pod(
-            meta.namespace.as_deref().unwrap_or_default(),
-            meta.name.as_deref().unwrap_or_default(),
-            uid,
-        )
+        .finalize_pod(meta.namespace(), meta.name(), uid)
         .await;
     match result {
         Ok(()) => Event::Finalized,

@@ -1,6 +1,7 @@
 //! A pod's devices: their allocation and preparation precede its sandbox.
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_shim::spec::ContainerSpec;
 use pintle_util::error::chain;
 use tokio_util::sync::CancellationToken;
@@ -49,7 +50,7 @@ pub(super) async fn complete(
     spec: &mut ContainerSpec,
 ) -> Result<(), String> {
     let (devices, api) = (&handles.backends.devices, &*handles.cluster.control_plane);
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.uid();
     let claimed = devices.claimed(pod, container, api).await;
     let claimed = claimed.map_err(|it| chain(&it))?;
     let result = devices.complete(uid, claimed, spec).await;

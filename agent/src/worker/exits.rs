@@ -28,7 +28,7 @@ pub(super) fn at(nanoseconds: i64) -> Timestamp {
 
 /// What the runtime has of a pod.
 pub(super) fn observe(backends: &Backends, dirs: &Directories, pod: &Pod) -> Observed {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.uid();
     let Some(state) = backends.sandboxes.sandbox(uid) else {
         return Observed::default();
     };
@@ -81,7 +81,7 @@ pub(super) fn termination(
     } else {
         "Error"
     };
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.uid();
     // The exit of a short run can arrive before the reply that says when it started.
     let runs = backends
         .sandboxes

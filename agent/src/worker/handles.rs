@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_datapath::network::secondary::Secondary;
+use pintle_kube_types::access::prelude::*;
 use pintle_view::{Clock, ClusterState, ControlPlane, EventSink};
 use pintle_volumes::Volumes;
 
@@ -97,9 +98,9 @@ impl Directories {
         let meta = &pod.metadata;
         self.logs_dir.join(format!(
             "{}_{}_{}",
-            meta.namespace.as_deref().unwrap_or_default(),
-            meta.name.as_deref().unwrap_or_default(),
-            meta.uid.as_deref().unwrap_or_default()
+            meta.namespace(),
+            meta.name(),
+            meta.uid()
         ))
     }
 

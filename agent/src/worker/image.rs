@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_util::duration;
 use pintle_util::error::chain;
 use pintle_view::{Announcement, ClusterState};
@@ -218,7 +219,7 @@ fn default_policy(reference: &str) -> &'static str {
 
 /// Logins of the pod's `imagePullSecrets`, and the names of the Secrets that do not exist.
 fn logins(state: &ClusterState, pod: &Pod) -> (Vec<RegistryLogin>, Vec<String>) {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.namespace();
     let (mut logins, mut missing) = (Vec::new(), Vec::new());
     let specs = pod.spec.iter();
     for reference in specs.flat_map(|spec| spec.image_pull_secrets.iter().flatten()) {

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use pintle_datapath::network::PodRequest;
 use pintle_datapath::network::secondary::{ChainError, SecondaryError, Wanted};
 use pintle_kube_types::Object;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::networks::{
     self, NETWORKS, RESOURCE_NAME, ReservedAddresses, STATUS, Selection, SelectionError,
@@ -46,7 +47,7 @@ pub(super) enum Error {
 /// `ips` are those of the primary network. Never changes or fails a sandbox that has containers.
 pub(super) async fn attach(handles: &Handles, pod: &Pod, ips: &[IpAddr]) -> Result<(), Error> {
     let (secondary, meta) = (&handles.backends.secondary, &pod.metadata);
-    let uid = meta.uid.as_deref().unwrap_or_default();
+    let uid = meta.uid();
     let is_requested =
         networks::is_requested(meta.annotations.as_ref()) && !secondary.is_delegated();
     if !is_requested && !secondary.has_chain() && !secondary.holds(uid) {

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret};
+use pintle_kube_types::access::prelude::*;
 use pintle_shim::protocol::CallError;
 use pintle_shim::spec::NamespaceMode;
 use pintle_util::error::chain;
@@ -55,7 +56,7 @@ impl Sources for NamespaceSources<'_> {
     }
 
     fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>> {
-        let uid = self.pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = self.pod.uid();
         let directory = self.volumes.path(self.pod, uid, volume);
         let unknown = || io::Error::other(format!("cannot find the volume {volume:?}"));
         let directory = directory.ok_or_else(unknown)?;
@@ -97,8 +98,8 @@ pub(super) async fn start(handles: Arc<Handles>, start: Start) -> Event {
 
 async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, String)> {
     let pod = &start.pod;
-    let uid = pod.metadata.uid.clone().unwrap_or_default();
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let uid = pod.uid().to_owned();
+    let namespace = pod.namespace();
     let config_error = |message: String| (StartFailure::Config, message);
     if let Some(cause) = last_ip::delay(&handles.settings.address, pod, &start.container) {
         return Err(config_error(cause));

@@ -4,14 +4,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_kube_types::access::prelude::*;
 
 /// `namespace/name`.
 pub fn key(meta: &ObjectMeta) -> String {
-    format!(
-        "{}/{}",
-        meta.namespace.as_deref().unwrap_or_default(),
-        meta.name.as_deref().unwrap_or_default()
-    )
+    format!("{}/{}", meta.namespace(), meta.name())
 }
 
 /// Longest host name.
@@ -30,7 +27,7 @@ pub fn host_names(pod: &Pod, cluster_domain: &str) -> (String, Option<String>) {
         .unwrap_or_default();
     name.truncate(HOST_NAME_MAX);
     let name = name.trim_end_matches(['-', '.']).to_owned();
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.namespace();
     let qualified = spec
         .and_then(|spec| spec.subdomain.as_deref())
         .filter(|subdomain| !subdomain.is_empty() && overridden.is_none())
@@ -44,14 +41,6 @@ pub fn kernel_host_name(pod: &Pod, cluster_domain: &str) -> String {
     let as_fqdn = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn);
     // One that is too long fails the sandbox: see `check_host_name`.
     qualified.filter(|_| as_fqdn == Some(true)).unwrap_or(name)
-}
-
-/// Whether the pod uses the node's network.
-pub fn is_host_network(pod: &Pod) -> bool {
-    pod.spec
-        .as_ref()
-        .and_then(|spec| spec.host_network)
-        .unwrap_or(false)
 }
 
 /// `terminationGracePeriodSeconds`.

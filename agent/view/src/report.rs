@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::bgp::SessionState;
 use pintle_kube_types::node_session::NodeReport;
 use pintle_proto::node::request::Request;
@@ -29,7 +30,7 @@ pub async fn publish<T>(
         if let (Some(report), Some(node)) = (report, state.node())
             && !report.is_stored_in(&node)
         {
-            let name = node.metadata.name.as_deref().unwrap_or_default();
+            let name = node.name();
             if let Err(error) = send(&report, name, control_plane).await {
                 tracing::warn!(%error, ?report, "failed to send the node's report");
                 pintle_supervisor::retrying("send the node's report", &error, RETRY);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use pintle_kube_types::access::prelude::*;
 use pintle_proto::node::request::Request;
 use pintle_proto::node::{Change, Delta};
 
@@ -33,7 +34,7 @@ impl ClusterState {
     /// Applies one storage object as if the server had sent it.
     pub fn put_storage<K: ApiObject>(&self, object: &K) {
         let metadata = object.metadata();
-        let name = metadata.name.as_deref().unwrap_or_default();
+        let name = metadata.name();
         let key = match &metadata.namespace {
             Some(namespace) => format!("{namespace}/{name}"),
             None => name.to_owned(),

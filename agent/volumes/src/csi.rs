@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, SecretReference};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage;
 use pintle_macros::async_trait;
 use pintle_proto::csi::node_client::NodeClient;
@@ -190,7 +191,7 @@ impl Csi {
         let Some(attachment) = self.state.volume_attachment(&name) else {
             return waiting("does not exist yet");
         };
-        if attachment.metadata.deletion_timestamp.is_some() {
+        if attachment.is_deleting() {
             return waiting("is being deleted");
         }
         let status = attachment.status.clone().unwrap_or_default();
@@ -270,7 +271,7 @@ impl VolumePlugin for Csi {
     }
 
     fn plan(&self, source: &Source, pod: &Pod) -> Result<Plan, PluginError> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let spec = self.spec(source, uid)?;
         let root = self.kubelet_dir.path();
         Ok(Plan {

@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_macros::async_trait;
 use pintle_view::EventSink;
 
@@ -245,7 +246,7 @@ impl VolumePlugin for Disk {
             )));
         }
         check_fs_type(&fs_type.unwrap_or_default())?;
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let unique_name = source.unique_name(self.name(), pod);
         Ok(Plan {
             staging_path: Some(self.0.path().join("plugins").join(&unique_name)),

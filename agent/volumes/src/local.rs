@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE};
 use pintle_macros::async_trait;
 use pintle_util::error::chain;
@@ -100,7 +101,7 @@ impl Local {
 
     /// The name of the volume's directory, if this node can provide the volume.
     fn directory_name<'a>(&self, volume: &'a PersistentVolume) -> Result<&'a str, PluginError> {
-        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        let name = volume.name();
         let source = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
         // Equal names keep two objects from sharing a directory that one of them could delete.
         if source.is_none_or(|source| source.volume_handle != name)
@@ -205,7 +206,7 @@ impl Local {
 }
 
 fn is_created(volume: &PersistentVolume) -> bool {
-    storage::annotation(&volume.metadata, LOCAL_CREATED).is_some()
+    volume.annotation(LOCAL_CREATED).is_some()
 }
 
 fn request_failed(action: &'static str) -> impl FnOnce(RequestError) -> PluginError {

@@ -33,6 +33,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 use pintle_util::backoff::Backoff;
 use pintle_util::sort::CollectTree as _;
@@ -374,7 +375,7 @@ impl VolumeManager {
 
     /// Registers a pod's need for a volume; `None` once it is published.
     fn request(&self, pod: &Arc<Pod>, volume: &core::Volume) -> Option<Problem> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         // A recorded volume needs no API object: its claim may be gone, and the server unreachable.
         if let Some(entry) = self.0.state.lock().entry(uid, &volume.name)
             && let Some(usage) = entry.machine.use_of(uid)
@@ -413,8 +414,8 @@ impl VolumeManager {
         let plan = plugin.plan(&source, pod)?;
         let publication = Publication {
             pod_uid: uid.to_owned(),
-            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-            pod_name: pod.metadata.name.clone().unwrap_or_default(),
+            namespace: pod.namespace().to_owned(),
+            pod_name: pod.name().to_owned(),
             claim: resolved.claim,
             target: plan.target,
             read_only: resolved.read_only,
@@ -464,7 +465,7 @@ impl VolumeManager {
 
     /// Unpublishes a pod's volumes and waits for that. Its containers must have ended.
     pub async fn release(&self, pod: &Pod) {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         self.wait(pod, "FailedUnmount", || self.give_up(uid)).await;
     }
 
@@ -538,9 +539,7 @@ impl VolumeManager {
         let machine = &entry.machine;
         let publication = machine.published().find(|it| it.pod_uid == uid)?;
         let group = match &machine.volume.source {
-            Source::Persistent(definition) => {
-                pintle_kube_types::storage::annotation(&definition.metadata, GID_ANNOTATION)
-            }
+            Source::Persistent(definition) => definition.annotation(GID_ANNOTATION),
             Source::Inline(_) => None,
         };
         Some(Mounted {

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_macros::async_trait;
 use pintle_progress::{RetryLimits, Stalled};
 
@@ -66,7 +67,7 @@ impl VolumePlugin for Nfs {
     fn plan(&self, source: &Source, pod: &Pod) -> Result<Plan, PluginError> {
         source.refuse_block("nfs")?;
         device(source)?;
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         Ok(Plan {
             unique_name: source.unique_name(self.name(), pod),
             attachable: false,

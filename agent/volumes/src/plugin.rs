@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{self as core, PersistentVolume, PersistentVolumeSpec, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_macros::async_trait;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -57,7 +58,7 @@ impl Source {
     /// The name of the PersistentVolume, or of the inline volume in its pod.
     pub fn name(&self) -> &str {
         match self {
-            Self::Persistent(volume) => volume.metadata.name.as_deref().unwrap_or_default(),
+            Self::Persistent(volume) => volume.name(),
             Self::Inline(volume) => &volume.name,
         }
     }

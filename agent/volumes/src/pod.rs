@@ -23,6 +23,7 @@ use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, Pod, Volume, V
 use k8s_openapi::jiff::Timestamp;
 use pintle_host::budget::Budget;
 use pintle_image::process::clean;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::references::{References as _, Use};
 use pintle_shim::spec::Mount;
 use pintle_util::sort::Order as _;
@@ -161,7 +162,7 @@ impl Volumes {
         };
         let (this, pod) = (self.clone(), pod.clone());
         file_work(false, move || {
-            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            let uid = pod.uid();
             this.share_empty_dirs(&pod, uid)?;
             manager.alias_ephemeral(&pod, |name| this.path(&pod, uid, name));
             Ok(())
@@ -171,7 +172,7 @@ impl Volumes {
 
     /// A volume that fails does not keep the others from being updated. Returns the first error.
     fn set_up(&self, pod: &Pod, downward: &Downward, issued: &Issued) -> Result<(), VolumeError> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         make_directory(&self.pod_dir(uid), 0o750)?;
         self.mount_memory(pod, uid)?;
         let (mut budget, mut in_memory, mut first) = (payload::budget(), 0, Ok(()));
@@ -199,7 +200,7 @@ impl Volumes {
         budget: &mut Budget,
         in_memory: &mut u64,
     ) -> Result<(), VolumeError> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         if let Some(source) = &volume.empty_dir {
             return self.empty_dir(pod, uid, &volume.name, source, downward);
         }
@@ -279,7 +280,7 @@ impl Volumes {
         pod_ips: &[IpAddr],
         environment: &[(String, OsString)],
     ) -> Result<Vec<Mount>, VolumeError> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let mut mounts = self.file_mounts(pod, uid, container, attempt, pod_ips)?;
         let mut idmapped = BTreeMap::new();
         for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {

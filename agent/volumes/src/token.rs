@@ -6,6 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_proto::node::CreateToken;
 use pintle_view::clock;
 use serde::Deserialize;
@@ -21,10 +22,10 @@ pub(super) fn for_pod(pod: &Pod, audience: Option<&str>, expiration_seconds: i64
         .filter(|name| !name.is_empty())
         .unwrap_or_else(|| "default".to_owned());
     CreateToken {
-        namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+        namespace: pod.namespace().to_owned(),
         service_account: account,
-        pod_name: pod.metadata.name.clone().unwrap_or_default(),
-        pod_uid: pod.metadata.uid.clone().unwrap_or_default(),
+        pod_name: pod.name().to_owned(),
+        pod_uid: pod.uid().to_owned(),
         audiences: audience
             .filter(|audience| !audience.is_empty())
             .map(str::to_owned)

@@ -101,7 +101,7 @@ impl Aggregator {
             InformerEvent::Deleted(old) => (old, None),
             InformerEvent::Synced => return,
         };
-        let name = service.metadata.name.as_deref().unwrap_or_default();
+        let name = service.name();
         let (version, group) = name.split_once('.').unwrap_or_default();
         // Validation refuses a built-in group, but a later release may add the group.
         let remote = spec.filter(|spec| spec.service.is_some() && !(self.is_builtin)(group));

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_codec::Codec;
-use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::{Meta, ObjectExt};
 use pintle_kube_types::{Object, Status};
 use serde_json::Value;
 
@@ -58,12 +58,17 @@ impl<K: Kind> View for K {
     }
 }
 
+impl ObjectExt for DynamicObject {
+    fn object_meta(&self) -> &dyn Meta {
+        &self.metadata
+    }
+}
+
 /// `"namespace/name"`, or `"name"` for a cluster-scoped object.
 pub fn object_key(metadata: &(impl Meta + ?Sized)) -> String {
-    let name = metadata.name().unwrap_or_default();
     match metadata.namespace() {
-        Some(namespace) if !namespace.is_empty() => format!("{namespace}/{name}"),
-        _ => name.to_owned(),
+        "" => metadata.name().to_owned(),
+        namespace => format!("{namespace}/{}", metadata.name()),
     }
 }
 

@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::reason;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -170,7 +171,7 @@ async fn write<F: Future<Output = Option<(Key, String)>> + Send + 'static>(
 
 /// Returns the key and name of the Event if it was created.
 async fn write_one(client: &Client, step: Step) -> Option<(Key, String)> {
-    let name = step.event.metadata.name.clone().unwrap_or_default();
+    let name = step.event.name().to_owned();
     if !name.is_empty() {
         let namespace = step.event.metadata.namespace.as_deref();
         let patch = Patch::Strategic(json!({

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Pod, Taint};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::placement;
 use pintle_util::sort::{CollectTree as _, Tree};
@@ -121,11 +122,7 @@ pub(crate) fn groups<'a>(
     {
         let mut ordinals = BTreeMap::<i32, Vec<&str>>::new();
         for template in source.claim_templates() {
-            let prefix = format!(
-                "{}-{}-",
-                template.metadata.name.as_deref().unwrap_or_default(),
-                name(source)
-            );
+            let prefix = format!("{}-{}-", template.name(), name(source));
             for &claim in names {
                 if let Some(ordinal) = claim.strip_prefix(&prefix).and_then(|it| it.parse().ok()) {
                     ordinals.entry(ordinal).or_default().push(claim);

@@ -82,26 +82,26 @@ impl ObjectExt for Object {
 }
 
 impl access::Meta for Meta {
-    fn name(&self) -> Option<&str> {
-        Some(&self.name)
+    fn name(&self) -> &str {
+        &self.name
     }
-    fn namespace(&self) -> Option<&str> {
-        Some(&self.namespace)
+    fn namespace(&self) -> &str {
+        &self.namespace
     }
-    fn uid(&self) -> Option<&str> {
-        Some(&self.uid)
+    fn uid(&self) -> &str {
+        &self.uid
     }
-    fn resource_version(&self) -> Option<&str> {
-        Some(&self.resource_version)
+    fn resource_version(&self) -> &str {
+        &self.resource_version
     }
     fn generation(&self) -> i64 {
         self.generation
     }
-    fn labels(&self) -> Option<&Labels> {
-        Some(&self.labels)
+    fn labels(&self) -> &Labels {
+        &self.labels
     }
-    fn annotations(&self) -> Option<&Labels> {
-        Some(&self.annotations)
+    fn annotations(&self) -> &Labels {
+        &self.annotations
     }
     fn owners(&self) -> &[OwnerReference] {
         &self.owner_references

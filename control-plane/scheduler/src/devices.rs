@@ -17,6 +17,7 @@ use foldhash::HashSet;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use pintle_client::{Client, EventRecorder, InformerEvent, InformerEvents};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims;
 use pintle_util::backoff::Backoff;
 use tokio::sync::Semaphore;
@@ -250,7 +251,7 @@ impl Plugin for Devices {
         let needs = self.cache.needs(state.downcast_ref()?, node);
         let is_delayed = self.cache.has_binding_conditions(pod);
         if is_delayed {
-            let node = node.metadata.name.as_deref().unwrap_or_default();
+            let node = node.name();
             let message = format!("waiting for binding conditions for device on node {node}");
             (self.recorder).record(
                 pod.reference(),

@@ -158,7 +158,7 @@ impl Constraint {
         Self {
             required: constraint.when_unsatisfiable == "DoNotSchedule",
             pods: PodSelector {
-                namespaces: vec![pod.metadata.namespace.clone().unwrap_or_default()],
+                namespaces: vec![pod.namespace().to_owned()],
                 namespace_selector: None,
                 labels: labels.unwrap_or_else(LabelSelector::nothing),
             },
@@ -189,7 +189,7 @@ pub(crate) struct PodInfo {
 impl PodInfo {
     pub(crate) fn new(pod: Arc<PodView>) -> Self {
         let spec = pod.spec.as_ref();
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let namespace = pod.namespace();
         let labels = pod.metadata.labels.iter().flatten();
         let constraints = spec.and_then(|spec| spec.topology_spread_constraints.as_ref());
         Self {
@@ -210,15 +210,15 @@ impl PodInfo {
     }
 
     pub(crate) fn uid(&self) -> &str {
-        self.pod.metadata.uid.as_deref().unwrap_or_default()
+        self.pod.uid()
     }
 
     pub(crate) fn namespace(&self) -> &str {
-        self.pod.metadata.namespace.as_deref().unwrap_or_default()
+        self.pod.namespace()
     }
 
     pub(crate) fn name(&self) -> &str {
-        self.pod.metadata.name.as_deref().unwrap_or_default()
+        self.pod.name()
     }
 
     pub(crate) fn labels(&self) -> Option<&Labels> {
@@ -231,7 +231,7 @@ impl PodInfo {
     }
 
     pub(crate) fn is_terminating(&self) -> bool {
-        self.pod.metadata.deletion_timestamp.is_some()
+        self.pod.is_deleting()
     }
 
     pub(crate) fn may_preempt(&self) -> bool {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pintle_kube_types::LabelSelector;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 
 use crate::cluster::{Cluster, NodeId};
@@ -38,8 +39,8 @@ pub(crate) struct Budgets(HashMap<String, BTreeMap<String, Budget>>);
 
 impl Budgets {
     pub(crate) fn set(&mut self, object: &PodDisruptionBudget, exists: bool) {
-        let namespace = object.metadata.namespace.clone().unwrap_or_default();
-        let name = object.metadata.name.clone().unwrap_or_default();
+        let namespace = object.namespace().to_owned();
+        let name = object.name().to_owned();
         let budgets = self.0.entry(namespace.clone()).or_default();
         let selector = parse_selector(object.spec.as_ref().and_then(|it| it.selector.as_ref()));
         let status = object.status.as_ref();

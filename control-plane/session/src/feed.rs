@@ -109,8 +109,7 @@ pub(super) fn entries(edges: Edges) -> BTreeSet<Entry> {
 }
 
 fn version(metadata: &impl Meta) -> String {
-    let parts = [metadata.uid(), metadata.resource_version()];
-    parts.map(Option::unwrap_or_default).join("/")
+    format!("{}/{}", metadata.uid(), metadata.resource_version())
 }
 
 fn cached<K>(object: &Cached<K>) -> Current {

@@ -20,7 +20,6 @@ use pintle_client::{Client, PodView};
 use pintle_datastore::Datastore;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::DISK_ID;
-use pintle_kube_types::storage::annotation;
 use pintle_pki::clock;
 use pintle_proto::node::image_directory_server::ImageDirectory;
 use pintle_proto::node::locate_image_response::Holder;
@@ -303,7 +302,7 @@ impl ImageDirectory for Directory {
         let mut labels = node.metadata.labels.iter();
         let is_server = caller == self.own_node
             || labels.any(|it| it.contains_key("node-role.kubernetes.io/control-plane"));
-        let disk = annotation(&node.metadata, DISK_ID);
+        let disk = node.annotation(DISK_ID);
         let refused = Box::pin(self.apply(&caller, is_server, disk, images)).await?;
         Ok(Response::new(AnnounceImagesResponse { is_server, refused }))
     }

@@ -382,7 +382,7 @@ impl NodeKeys {
     /// Binds the name of a Node without a record to `key`.
     pub(crate) async fn bind(&self, node: &Node, key: &KeyHash) -> Result<(), Status> {
         let meta = &node.metadata;
-        let name = meta.name.as_deref().unwrap_or_default();
+        let name = meta.name();
         // A server that shares an etcd claims its name at each start, with its ID.
         let claims_itself = matches!(self.servers, Servers::Etcd(_))
             && meta.labels.iter().any(|it| it.contains_key(ROLE_LABEL));

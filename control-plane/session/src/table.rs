@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use pintle_api::stream::{NodeProxy, NodeStream};
 use pintle_client::{Informer, InformerEvent};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::status::Status as ApiStatus;
 use pintle_macros::async_trait;
 use pintle_progress::{Latency, Progress, Reachability};
@@ -230,7 +231,7 @@ impl Sessions {
         let mut events = nodes.subscribe();
         while let Some(event) = events.next().await {
             if let InformerEvent::Deleted(node) = event {
-                self.remove(node.metadata.name.as_deref().unwrap_or_default());
+                self.remove(node.name());
             }
         }
     }

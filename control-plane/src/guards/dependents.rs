@@ -142,7 +142,7 @@ impl Workloads {
         let mut by_namespace: BTreeMap<String, Vec<Isolating>> = BTreeMap::new();
         for policy in self.policies.list() {
             if let Some(pods) = egress::selector(&policy) {
-                let namespace = policy.metadata.namespace.clone().unwrap_or_default();
+                let namespace = policy.namespace().to_owned();
                 by_namespace
                     .entry(namespace)
                     .or_default()

@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::{Machines, has_role_label, members, name, store_unavailable};
+use super::{Machines, has_role_label, members, store_unavailable};
 use crate::api_servers;
 use crate::members::{Members, RemoveError};
 
@@ -60,7 +60,7 @@ impl Departures {
             let ip = address.map(|address| address.ip());
             let is_server = nodes
                 .iter()
-                .filter(|other| name(other) == node)
+                .filter(|other| other.name() == node)
                 .any(|own| has_role_label(own) || own.internal_ips().any(|own| Some(own) == ip));
             if !member.node.as_ref().map_or(is_server, |it| *it == node) {
                 return Err(Status::permission_denied(format!(
@@ -84,7 +84,7 @@ impl Departures {
         let mut lines = Vec::new();
         for volume in self.machines.volumes().await?.iter().map(Volume::of) {
             if let Some(node) = volume.node().filter(|_| moved.contains(&volume.name))
-                && !nodes.iter().any(|it| name(it) == node && it.is_ready())
+                && !nodes.iter().any(|it| it.name() == node && it.is_ready())
             {
                 lines.push(format!(
                     "destroys what may be the last copy of {volume}, whose node {node} is not Ready"

@@ -11,7 +11,7 @@ use pintle_session::caller::unavailable;
 use pintle_transfer::workloads::{self, Workload, claim_of};
 use tonic::Status;
 
-use super::{Machines, SCHEDULER, name};
+use super::{Machines, SCHEDULER};
 
 impl Machines {
     /// The pods and volumes of one node. With `moves_volumes`, its built-in volumes follow their pods.
@@ -30,7 +30,7 @@ impl Machines {
         let mut leaving = Vec::new();
         for pod in self.pods(node).await? {
             // A generic ephemeral volume ends with its pod.
-            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            let namespace = pod.namespace();
             for (_, claim) in
                 storage::pod_claims(&pod).filter(|(volume, _)| volume.ephemeral.is_some())
             {
@@ -45,7 +45,7 @@ impl Machines {
             }
             state.pods.push(found);
         }
-        if let Some(node) = nodes.iter().find(|other| name(other) == node) {
+        if let Some(node) = nodes.iter().find(|other| other.name() == node) {
             Box::pin(self.rehearse(&mut state, node, &leaving, &all, moves_volumes)).await?;
         }
         Ok(state)
@@ -71,7 +71,7 @@ impl Machines {
             .simulate(&self.client)
             .await
             .map_err(unavailable)?;
-        let (simulation, node_name) = (&mut *simulation, name(node));
+        let (simulation, node_name) = (&mut *simulation, node.name());
         for pod in leaving {
             simulation.remove(pod);
         }
@@ -101,7 +101,7 @@ impl Machines {
             };
             if let Some(workload) = busy.iter().find(is_pinned) {
                 obstacles.extend(workload.check(simulation, None).err().map(|why| (key, why)));
-            } else if pod.metadata.deletion_timestamp.is_none() {
+            } else if !pod.is_deleting() {
                 if !pintle_kube_types::device_claims::entries(pod).is_empty() {
                     state
                         .unchecked

@@ -20,6 +20,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use pintle_api::stream::NodeProxy;
 use pintle_client::{Client, Patch};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::volume_move::{MOVE, MOVE_FAILURE, MOVE_NODES, Move, nodes_with_copies};
 use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
@@ -65,7 +66,7 @@ pub struct VolumeMoves {
 }
 
 fn name_of(volume: &PersistentVolume) -> &str {
-    volume.metadata.name.as_deref().unwrap_or_default()
+    volume.name()
 }
 
 fn found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {

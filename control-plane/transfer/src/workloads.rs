@@ -16,6 +16,7 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, ListParams, object_key};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::placement::{RETIRING, Simulation};
 
 /// The informers of a large cluster may have to decode all its pods first.
@@ -230,7 +231,7 @@ fn admit(spec: &mut PodSpec, classes: &[RuntimeClass]) {
 
 /// Removes a pod's generic ephemeral volumes, which are recreated for a new pod, and the claims that `keep` rejects.
 pub fn retain_claims(pod: &mut Pod, keep: &dyn Fn((&str, &str)) -> bool) {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.namespace();
     if let Some(volumes) = pod.spec.as_mut().and_then(|spec| spec.volumes.as_mut()) {
         volumes.retain(|volume| {
             let claim = volume.persistent_volume_claim.as_ref();

@@ -75,7 +75,7 @@ pub fn of_pod(pod: &impl PodFields) -> Vec<(&PodResourceClaim, ClaimName<'_>)> {
 /// Whether the pod is the claim's controller.
 pub fn is_for_pod(claim: &ResourceClaim, pod: &impl PodFields) -> bool {
     let controller = claim.controller();
-    controller.is_some_and(|owner| Some(&*owner.uid) == pod.meta().uid())
+    controller.is_some_and(|owner| owner.uid == pod.meta().uid())
 }
 
 /// The name of the claim that is generated for an entry of a pod's `spec.resourceClaims`.

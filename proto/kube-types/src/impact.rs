@@ -12,6 +12,8 @@ use std::fmt;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use pintle_util::sort::Order as _;
 
+use crate::access::prelude::*;
+
 pub use self::state::{Location, Member, Pod, State, Volume};
 
 /// Annotation of a Node: the disk that runs it. Servers write it when an agent registers. It changes when another
@@ -249,8 +251,8 @@ impl Findings<'_> {
 
     fn scale(&mut self, set: &StatefulSet, replicas: i32) {
         let spec = &set.spec;
-        let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
-        let name = set.metadata.name.as_deref().unwrap_or_default();
+        let namespace = set.namespace();
+        let name = set.name();
         let start = spec.ordinals.as_ref().and_then(|it| it.start).unwrap_or(0);
         let end = start.saturating_add(spec.replicas.unwrap_or(1));
         let removed = start.saturating_add(replicas)..end;
@@ -269,7 +271,7 @@ impl Findings<'_> {
             return;
         }
         for template in spec.volume_claim_templates.iter().flatten() {
-            let prefix = template.metadata.name.clone().unwrap_or_default() + "-";
+            let prefix = template.name().to_owned() + "-";
             let why = "the StatefulSet has `whenScaled: Delete`";
             self.delete_claims(why, |claim| is_removed(claim, &prefix));
         }

@@ -100,13 +100,13 @@ pub fn is_requested(annotations: Option<&BTreeMap<String, String>>) -> bool {
 /// The attachments of a pod, in order.
 pub fn of_pod(pod: &impl PodFields) -> Result<Vec<Selection>, SelectionError> {
     let meta = pod.meta();
-    let annotation = |key: &str| meta.annotations()?.get(key);
+    let annotation = |key: &str| meta.annotations().get(key);
     if annotation(DEFAULT_NETWORK).is_some_and(|it| !is_empty(it)) {
         return Err(SelectionError::DefaultNetwork);
     }
     let all = parse(
         annotation(NETWORKS).map_or("", String::as_str),
-        meta.namespace().unwrap_or_default(),
+        meta.namespace(),
     )?;
     // A node chooses its static pods, so they must not grant it access to definitions.
     let is_static = annotation("kubernetes.io/config.mirror").is_some()

@@ -25,7 +25,7 @@ pub const INITIALLY_SCHEDULED: &str = "PodGroupInitiallyScheduled";
 
 /// The Queue that an object names.
 pub fn queue_name(metadata: &impl Meta) -> Option<&str> {
-    let name = metadata.labels()?.get(QUEUE_LABEL)?;
+    let name = metadata.labels().get(QUEUE_LABEL)?;
     (!name.is_empty()).then_some(name.as_str())
 }
 

@@ -6,7 +6,8 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use crate::storage::{LOCAL_DRIVER, annotation};
+use crate::access::prelude::*;
+use crate::storage::LOCAL_DRIVER;
 
 /// The API group of VolumeSnapshots.
 pub const GROUP: &str = "snapshot.storage.k8s.io";
@@ -48,7 +49,7 @@ pub fn is_snapshot(volume: &PersistentVolume) -> bool {
 
 /// Whether a volume still waits for the copy of its source.
 pub fn is_unpopulated(volume: &PersistentVolume) -> bool {
-    source(volume).is_some() && annotation(&volume.metadata, COPY_METHOD).is_none()
+    source(volume).is_some() && volume.annotation(COPY_METHOD).is_none()
 }
 
 /// An object in a claim's namespace that the built-in class can copy.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::access::prelude::*;
 use crate::access::{PodFields, VolumeFields};
@@ -86,7 +85,7 @@ pub struct LocalDisk {
 impl LocalDisk {
     /// `None` if the node does not report it.
     pub fn of(node: &Node) -> Option<Self> {
-        let disk = annotation(&node.metadata, LOCAL_DISK)?;
+        let disk = node.annotation(LOCAL_DISK)?;
         let is_shared = disk == SHARED_DISK;
         let bytes = if is_shared {
             let allocatable = node.status.as_ref()?.allocatable.as_ref()?;
@@ -101,24 +100,20 @@ impl LocalDisk {
 
 /// Whether a class provisions built-in volumes that must fit the node's [`LocalDisk`].
 pub fn reserves_disk(class: &StorageClass) -> bool {
-    class.provisioner == LOCAL_DRIVER
-        && annotation(&class.metadata, LOCAL_OVERCOMMIT) != Some("true")
-}
-
-/// An annotation of an object.
-pub fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
-    metadata.annotations.as_ref()?.get(key).map(String::as_str)
+    class.provisioner == LOCAL_DRIVER && class.annotation(LOCAL_OVERCOMMIT) != Some("true")
 }
 
 /// The class that a claim asks for: `None` if the default may still be assigned, `""` for no class.
 pub fn claim_class(claim: &PersistentVolumeClaim) -> Option<&str> {
-    annotation(&claim.metadata, BETA_CLASS)
+    claim
+        .annotation(BETA_CLASS)
         .or_else(|| claim.spec.as_ref()?.storage_class_name.as_deref())
 }
 
 /// The class of a volume; empty for none.
 pub fn volume_class(volume: &PersistentVolume) -> &str {
-    annotation(&volume.metadata, BETA_CLASS)
+    volume
+        .annotation(BETA_CLASS)
         .or_else(|| volume.spec.as_ref()?.storage_class_name.as_deref())
         .unwrap_or_default()
 }
@@ -127,7 +122,7 @@ pub fn volume_class(volume: &PersistentVolume) -> &str {
 pub fn is_default(class: &StorageClass) -> bool {
     [IS_DEFAULT_CLASS, BETA_IS_DEFAULT_CLASS]
         .iter()
-        .any(|key| annotation(&class.metadata, key) == Some("true"))
+        .any(|key| class.annotation(key) == Some("true"))
 }
 
 /// The default class: the newest of those marked, then the first by name. The built-in class yields
@@ -170,7 +165,7 @@ pub fn claim_name<P: PodFields>(pod: &P, volume: &P::Volume) -> Option<String> {
     if let Some(claim) = volume.claim() {
         return Some(claim.to_owned());
     }
-    let pod = pod.meta().name().unwrap_or_default();
+    let pod = pod.meta().name();
     (volume.is_ephemeral()).then(|| format!("{pod}-{}", volume.name()))
 }
 
@@ -183,7 +178,7 @@ pub fn pod_claims<P: PodFields>(pod: &P) -> impl Iterator<Item = (&P::Volume, St
 /// Whether a claim was made for this pod, as that of a generic ephemeral volume must be.
 pub fn is_for_pod(claim: &PersistentVolumeClaim, pod: &impl PodFields) -> bool {
     let controller = claim.controller();
-    controller.is_some_and(|owner| Some(&*owner.uid) == pod.meta().uid())
+    controller.is_some_and(|owner| owner.uid == pod.meta().uid())
 }
 
 /// The volume that a claim names.
@@ -230,7 +225,7 @@ pub fn suffices(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> boo
     };
     let modes = has.access_modes.as_deref().unwrap_or_default();
     let mut wanted_modes = wants.access_modes.iter().flatten();
-    volume.metadata.deletion_timestamp.is_none()
+    !volume.is_deleting()
         && has.volume_mode.as_deref().unwrap_or("Filesystem")
             == wants.volume_mode.as_deref().unwrap_or("Filesystem")
         && has.volume_attributes_class_name.as_deref().unwrap_or("")
@@ -273,13 +268,15 @@ pub fn is_reachable_from(
 
 /// The name of the volume that the built-in class provisions for a claim.
 pub fn local_volume_name(claim: &PersistentVolumeClaim) -> String {
-    format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default())
+    format!("pvc-{}", claim.uid())
 }
 
 /// The node that holds a volume of the built-in class; `None` for any other volume.
 pub fn local_node(volume: &PersistentVolume) -> Option<&str> {
     let source = volume.spec.as_ref()?.csi.as_ref()?;
-    annotation(&volume.metadata, LOCAL_NODE).filter(|_| source.driver == LOCAL_DRIVER)
+    volume
+        .annotation(LOCAL_NODE)
+        .filter(|_| source.driver == LOCAL_DRIVER)
 }
 
 /// A CSI volume's name in a node's `volumesInUse` and `volumesAttached`.

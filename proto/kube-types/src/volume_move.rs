@@ -6,7 +6,8 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_util::formats::VOLUME_MOVE;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::{LOCAL_FINALIZER, annotation, local_node};
+use crate::access::prelude::*;
+use crate::storage::{LOCAL_FINALIZER, local_node};
 
 /// Annotation of a volume that is being moved: a [`Move`] as JSON. Nodes cannot write it.
 pub const MOVE: &str = "pintle.io/move";
@@ -56,7 +57,7 @@ pub struct Move {
 impl Move {
     /// The move of a volume, if it has one.
     pub fn of(volume: &PersistentVolume) -> io::Result<Option<Self>> {
-        let json = local_node(volume).and(annotation(&volume.metadata, MOVE));
+        let json = local_node(volume).and(volume.annotation(MOVE));
         json.map(|it| VOLUME_MOVE.decode(it.as_bytes())).transpose()
     }
 
@@ -68,7 +69,7 @@ impl Move {
 
 /// Whether a volume has a move, even one that this release cannot read.
 pub fn is_moving(volume: &PersistentVolume) -> bool {
-    annotation(&volume.metadata, MOVE).is_some()
+    volume.annotation(MOVE).is_some()
 }
 
 /// The nodes in a value of [`MOVE_NODES`] other than the volume's own.
@@ -79,7 +80,7 @@ pub fn other_nodes<'a>(list: &'a str, holder: &str) -> Vec<&'a str> {
 
 /// The other nodes on which a move may have left a copy of the volume.
 pub fn nodes_with_copies(volume: &PersistentVolume) -> Vec<&str> {
-    match (annotation(&volume.metadata, MOVE_NODES), local_node(volume)) {
+    match (volume.annotation(MOVE_NODES), local_node(volume)) {
         (Some(list), Some(holder)) => other_nodes(list, holder),
         _ => Vec::new(),
     }
@@ -95,7 +96,7 @@ pub fn is_condemned(volume: &PersistentVolume) -> bool {
     status.phase.as_deref() == Some("Released")
         && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
         && claim.is_some_and(|uid| !uid.is_empty())
-        && volume.metadata.deletion_timestamp.is_some()
+        && volume.is_deleting()
         && !is_moving(volume)
         && finalizers.any(|finalizer| finalizer == LOCAL_FINALIZER)
 }

@@ -23,7 +23,6 @@ use pintle_kube_types::cidr::{index_of, size};
 use pintle_kube_types::node_session::StaleNodes;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::sort::Order as _;
-use pintle_view::pod::is_host_network;
 use pintle_view::static_pod;
 
 use crate::cidr::Address;
@@ -81,8 +80,8 @@ impl Listed {
     /// `pods` are those of the API.
     pub(super) fn of(pods: &[Arc<Pod>]) -> Self {
         let mut listed = Self::default();
-        for pod in pods.iter().filter(|pod| !is_host_network(pod)) {
-            let mirrored = static_pod::annotation(pod, static_pod::MIRROR);
+        for pod in pods.iter().filter(|pod| !pod.host_network()) {
+            let mirrored = pod.annotation(static_pod::MIRROR);
             let uid = mirrored.or(pod.metadata.uid.as_deref()).unwrap_or_default();
             for address in pod.held_ips() {
                 let IpAddr::V4(address) = address else {

@@ -75,7 +75,7 @@ impl Claim {
         let cidrs = spec.flat_map(|spec| spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr));
         let cidrs: BTreeSet<_> = cidrs.filter_map(|cidr| cidr::parse(cidr)).collect_tree();
         Self {
-            name: node.metadata.name.clone().unwrap_or_default(),
+            name: node.name().to_owned(),
             created: node.metadata.creation_timestamp.as_ref().map(|time| time.0),
             cidrs: Vec::from_iter(cidrs),
             addresses: node.internal_ips().collect(),
@@ -111,7 +111,7 @@ impl PodCidrs {
 
     /// With these nodes.
     pub fn resolve(cluster: &[IpNet], own: Option<&Node>, peers: &[Arc<Node>]) -> Self {
-        let named = |it: &Arc<Node>| (it.metadata.name.clone().unwrap_or_default(), it.clone());
+        let named = |it: &Arc<Node>| (it.name().to_owned(), it.clone());
         let mut all = Self::new(cluster.to_vec());
         all.update(own, Changes::complete(peers.iter().map(named)));
         all

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_ebpf_abi::{Dropped, Reason};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_policy::{Action, DENIED};
 use pintle_kube_types::external::namespace_of;
 use pintle_reason::{NO_INGRESS_RULE, TO_PORT};
@@ -116,7 +117,7 @@ impl Denials {
         if !self.told.entry(dropped.pod).or_default().take(attempt, now) {
             return None;
         }
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let namespace = pod.namespace();
         let policies = self.state.network_policies(namespace);
         let policies = isolating(&policies, &pod, direction);
         // Few, by what is said above.

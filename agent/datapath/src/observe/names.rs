@@ -240,11 +240,7 @@ impl Names {
         if pod.has_ended() {
             return;
         }
-        let key = format!(
-            "{}/{}",
-            metadata.namespace.as_deref().unwrap_or_default(),
-            metadata.name.as_deref().unwrap_or_default()
-        );
+        let key = format!("{}/{}", metadata.namespace(), metadata.name());
         let addresses = status.iter().flat_map(|status| status.pod_ips.iter());
         for address in addresses.flatten() {
             if let Ok(address) = address.ip.parse() {
@@ -278,7 +274,7 @@ impl Names {
     fn add_endpoints(&mut self, slice: &EndpointSlice) {
         let labels = slice.metadata.labels.as_ref();
         let service = labels.and_then(|labels| labels.get(SERVICE_NAME));
-        let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
+        let namespace = slice.namespace();
         let ports = slice.ports.iter().flatten().filter_map(|port| {
             let protocol = protocol_number(port.protocol.as_deref().unwrap_or("TCP"))?;
             Some((u16::try_from(port.port?).ok()?, protocol))
@@ -322,8 +318,8 @@ impl Names {
             };
             let owner = PortOwner {
                 kind: "Service",
-                namespace: service.metadata.namespace.clone().unwrap_or_default(),
-                name: service.metadata.name.clone().unwrap_or_default(),
+                namespace: service.namespace().to_owned(),
+                name: service.name().to_owned(),
                 port: number,
                 protocol,
             };

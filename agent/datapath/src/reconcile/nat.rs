@@ -61,13 +61,13 @@ pub(super) fn check(net: &Networking) -> Option<Check> {
 fn misdirected(nodes: &[Arc<Node>]) -> Option<Check> {
     let mut owners = BTreeMap::new();
     for node in nodes {
-        owners.extend(node.internal_ips().map(|it| (it, name(node))));
+        owners.extend(node.internal_ips().map(|it| (it, node.name())));
     }
     let found = nodes.iter().filter_map(|node| {
         let address = IpAddr::V4(external_ip(node)?);
         let owner = owners.get(&address)?;
         (!node.internal_ips().any(|own| own == address)).then(|| {
-            let node = name(node);
+            let node = node.name();
             format!("the ExternalIP {address} of node {node} is the InternalIP of node {owner}, so tunnel traffic sent there does not reach {node}")
         })
     });
@@ -85,7 +85,7 @@ fn unstated(net: &Networking) -> Option<Check> {
     let own_source = observed(&own);
     // Two nodes with the same source have no NAT between them.
     let mut ends: Vec<&Node> = (peers.iter().map(|it| &**it))
-        .filter(|it| failed.contains(name(it)) && observed(it) != own_source)
+        .filter(|it| failed.contains(it.name()) && observed(it) != own_source)
         .collect();
     if !ends.is_empty() {
         ends.insert(0, &own);
@@ -93,17 +93,13 @@ fn unstated(net: &Networking) -> Option<Check> {
     let describe = |node: &Node| {
         Some(format!(
             "node {} may be behind NAT: a server saw it connect from {}, which is neither its InternalIP nor its ExternalIP",
-            name(node),
+            node.name(),
             observed(node)?
         ))
     };
     let found: Vec<_> = ends.into_iter().filter_map(describe).take(NAMED).collect();
     (!found.is_empty())
         .then(|| health::check("data path", "NAT", Health::Degraded, found.join("; "), HINT))
-}
-
-fn name(node: &Node) -> &str {
-    node.metadata.name.as_deref().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use k8s_openapi::api::core::v1::Node;
+use pintle_kube_types::access::prelude::*;
 use pintle_supervisor::Supervisor;
 
 use super::Networking;
@@ -31,7 +32,7 @@ pub(super) fn start(net: &Networking, supervisor: &Supervisor) {
 fn response(path: &str, is_healthy: bool, node: Option<&Node>) -> Response<Full<Bytes>> {
     let is_eligible = node.is_some_and(|node| {
         let mut taints = node.spec.iter().flat_map(|it| &it.taints).flatten();
-        node.metadata.deletion_timestamp.is_none() && !taints.any(|it| it.key == TO_BE_DELETED)
+        !node.is_deleting() && !taints.any(|it| it.key == TO_BE_DELETED)
     });
     let mut body = serde_json::json!({"healthy": is_healthy});
     if path == "/healthz" {

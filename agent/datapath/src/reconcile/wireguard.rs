@@ -172,7 +172,7 @@ impl Encryption {
             if let Some(node) =
                 stale.find(|it| PublicKey::of(it).is_some_and(|key| live.contains(&key)))
             {
-                let name = node.metadata.name.as_deref().unwrap_or_default();
+                let name = node.name();
                 return Ok(Some(format!(
                     "the key rotation is postponed: node {name} carries traffic, but its agent is disconnected"
                 )));

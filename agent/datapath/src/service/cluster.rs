@@ -421,7 +421,7 @@ fn has_host_ports(pod: &Pod) -> bool {
 
 fn service_of(slice: &EndpointSlice) -> Option<String> {
     let name = slice.metadata.labels.as_ref()?.get(SERVICE_NAME)?;
-    let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = slice.namespace();
     Some(format!("{namespace}/{name}"))
 }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use pintle_ebpf_abi::{Backend, FROM_PODS, FrontendKey, INSIDE, OUTSIDE};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::balancing::{Algorithm, Balancing, Forwarding};
 use pintle_kube_types::cluster_dns;
 pub(super) use pintle_kube_types::external::protocol_number;
@@ -477,8 +478,8 @@ pub(super) fn health_check(
         .filter_map(address)
         .collect_tree();
     let check = HealthCheck {
-        namespace: service.metadata.namespace.clone().unwrap_or_default(),
-        name: service.metadata.name.clone().unwrap_or_default(),
+        namespace: service.namespace().to_owned(),
+        name: service.name().to_owned(),
         endpoints: endpoints.len(),
     };
     Some((port, check))

@@ -97,7 +97,7 @@ fn is_available(claim: &ResourceClaim, node: Option<&Node>) -> bool {
         return true;
     };
     node.is_some_and(|node| {
-        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let name = node.name();
         let mut terms = selector.node_selector_terms.iter();
         terms.any(|it| placement::term(it, name, node.metadata.labels.as_ref()))
     })
@@ -110,7 +110,7 @@ fn parts(
 ) -> Result<Vec<Wanted>, ClaimError> {
     let (meta, status) = (&claim.metadata, claim.status.as_ref());
     let name = meta.name.clone().unwrap_or_default();
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.uid();
     if reference.is_generated && !device_claims::is_for_pod(claim, pod) {
         return Err(ClaimError::Refused(name, "was not created for this pod"));
     }

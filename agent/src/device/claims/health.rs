@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims;
 use pintle_proto::dra::health::dra_resource_health_client::DraResourceHealthClient as AlphaClient;
 use pintle_proto::dra::health::{DeviceHealth, HealthStatus, NodeWatchResourcesRequest};
@@ -178,7 +179,7 @@ impl Devices {
                 let entry = extended_entry(&it.container_name, &it.request_name);
                 (it.resource_name.clone(), entry, it.request_name.as_str())
             });
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let (records, reports) = (self.0.claims.borrow(), self.0.reports.borrow());
         let mut all: BTreeMap<String, BTreeMap<String, ResourceHealth>> = BTreeMap::new();
         for (name, entry, request) in claims.chain(mappings) {

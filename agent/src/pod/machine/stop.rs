@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_view::clock;
 use pintle_view::static_pod::is_static;
 
@@ -143,7 +144,7 @@ impl Machine {
             }
             return;
         }
-        if self.pod.metadata.deletion_timestamp.is_none() {
+        if !self.pod.is_deleting() {
             return;
         }
         let due = match &self.facts.finalize {

@@ -1,5 +1,7 @@
 //! The reports and record writes of a start, and that a crash needs none of those that are left out.
 
+use pintle_kube_types::access::prelude::*;
+
 use super::*;
 
 /// The paused clock advances only when every task waits.
@@ -41,7 +43,7 @@ async fn a_start_reports_the_address_before_the_container_starts_and_then_runnin
     assert_eq!(read().0.as_ref(), Some(&*pod));
     inbox.send(Message::Spec(deleted(&pod))).unwrap();
     idle().await;
-    assert!(read().0.unwrap().metadata.deletion_timestamp.is_some());
+    assert!(read().0.unwrap().is_deleting());
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_proto::node::{ApiCall, api_call};
 use serde_json::Value;
 
@@ -69,7 +70,7 @@ impl ApiRequest {
 
     fn with_object<K: ApiObject>(verb: Verb, object: &K) -> Result<Self, RequestError> {
         let metadata = object.metadata();
-        let name = metadata.name.as_deref().unwrap_or_default();
+        let name = metadata.name();
         Ok(Self {
             body: encode(object)?,
             ..Self::new::<K>(verb, metadata.namespace.as_deref(), name)

@@ -9,7 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, VolumeNodeResources};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use pintle_kube_types::storage::annotation;
+use pintle_kube_types::access::prelude::*;
 use pintle_view::{RequestError, StorageSupport};
 use serde_json::{Value, json};
 
@@ -129,7 +129,8 @@ fn node_patch(
     info: Option<&NodeInfo>,
     is_gone: &impl Fn(&str) -> bool,
 ) -> Result<Option<Value>, NodeInfoError> {
-    let before: BTreeMap<String, String> = annotation(&node.metadata, NODE_IDS)
+    let before: BTreeMap<String, String> = node
+        .annotation(NODE_IDS)
         .and_then(|text| serde_json::from_str(text).ok())
         .unwrap_or_default();
     let mut ids = before.clone();
@@ -173,13 +174,13 @@ fn next_csi_node(
 ) -> Option<CSINode> {
     let mut next = current.cloned().unwrap_or_default();
     next.metadata.name.clone_from(&node.metadata.name);
-    let uid = node.metadata.uid.clone().unwrap_or_default();
+    let uid = node.uid().to_owned();
     let mut owners = next.metadata.owner_references.iter().flatten();
     if !owners.any(|owner| owner.uid == uid) {
         next.metadata.owner_references = Some(vec![OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
-            name: node.metadata.name.clone().unwrap_or_default(),
+            name: node.name().to_owned(),
             uid,
             ..OwnerReference::default()
         }]);

@@ -7,7 +7,8 @@ use std::io;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use pintle_kube_types::storage::{self, RESTORE_REQUESTED};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::storage::RESTORE_REQUESTED;
 use pintle_proto::node::VolumeTarget;
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
@@ -83,8 +84,7 @@ impl Local {
     /// Explains to a pod why a volume has no data yet. The missing directory alone keeps it from starting.
     pub(super) async fn await_restore(&self, name: &str) -> Result<(), PluginError> {
         let volume = self.state.persistent_volume(name);
-        if volume
-            .is_some_and(|it| storage::annotation(&it.metadata, RESTORE_REQUESTED) == Some("true"))
+        if volume.is_some_and(|it| it.annotation(RESTORE_REQUESTED) == Some("true"))
             && !self.on_disk(name, Store::has_data).await?
         {
             return Err(PluginError::Waiting(format!(

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::jiff::Timestamp;
 use pintle_host::remove;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::snapshot::FREEZE_TIMEOUT;
-use pintle_kube_types::{storage, time};
+use pintle_kube_types::time;
 use pintle_util::error::chain;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -203,8 +204,7 @@ impl Local {
         let claim = (volume.spec.as_ref())
             .and_then(|spec| spec.claim_ref.as_ref())
             .and_then(|it| self.state.claim(it.namespace.as_ref()?, it.name.as_ref()?));
-        let timeout =
-            (claim.as_ref()).and_then(|it| storage::annotation(&it.metadata, FREEZE_TIMEOUT));
+        let timeout = (claim.as_ref()).and_then(|it| it.annotation(FREEZE_TIMEOUT));
         let freeze_timeout = timeout
             .map_or(Some(DEFAULT_FREEZE), time::parse_duration)
             .filter(|it| (Duration::from_millis(1)..=MAX_FREEZE).contains(it))

@@ -260,7 +260,7 @@ impl Local {
             return true;
         };
         let message = self.oversize().remove(name);
-        if storage::annotation(&volume.metadata, LOCAL_OVERSIZE) == message.as_deref()
+        if volume.annotation(LOCAL_OVERSIZE) == message.as_deref()
             || self.directory_name(&volume).is_err()
         {
             return true;

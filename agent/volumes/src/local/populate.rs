@@ -9,8 +9,9 @@ use futures_util::StreamExt;
 use futures_util::future::abortable;
 use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::PersistentVolume;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::snapshot::{self, COPY_BYTES, COPY_ERROR, COPY_METHOD, COPY_TIME};
-use pintle_kube_types::{storage, volume_move};
+use pintle_kube_types::volume_move;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::backoff::Backoff;
 use pintle_util::formats::VOLUME_COPY;
@@ -56,7 +57,7 @@ impl Local {
             // A restored cluster may ask again for a copy that is complete.
             let wanted = volume
                 .filter(|it| !volume_move::holds_pods(it))
-                .filter(|it| it.metadata.deletion_timestamp.is_none())
+                .filter(|it| !it.is_deleting())
                 .filter(|it| snapshot::is_unpopulated(it) || snapshot::is_snapshot(it))
                 .map(|it| (it.metadata.uid.clone(), snapshot::is_unpopulated(&it)));
             if started.get(&name).map(|(state, _)| state) == wanted.as_ref() {
@@ -94,7 +95,7 @@ impl Local {
         let api = &self.control_plane;
         let volume: PersistentVolume = api.get(None, name).await.map_err(request_failed("read"))?;
         let result = Box::pin(self.provide(&volume)).await;
-        let had_failed = storage::annotation(&volume.metadata, COPY_ERROR).is_some();
+        let had_failed = volume.annotation(COPY_ERROR).is_some();
         let annotations: Value = match &result {
             Ok(Some(receipt)) => json!({
                 COPY_METHOD: receipt.method,
@@ -164,9 +165,7 @@ impl Local {
     pub(super) fn dependent(&self, name: &str) -> Option<String> {
         let mut volumes = self.state.persistent_volumes().into_iter();
         let found = volumes.find(|it| {
-            snapshot::source(it) == Some(name)
-                && snapshot::is_unpopulated(it)
-                && it.metadata.deletion_timestamp.is_none()
+            snapshot::source(it) == Some(name) && snapshot::is_unpopulated(it) && !it.is_deleting()
         });
         found?.metadata.name.clone()
     }

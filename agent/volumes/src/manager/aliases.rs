@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use k8s_openapi::api::core::v1::{self as core, Pod};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::LOCAL_DRIVER;
 use pintle_util::error::chain;
 
@@ -32,7 +33,7 @@ const EPHEMERAL: [(&str, Matches); 5] = [
 impl VolumeManager {
     /// Creates the aliases of a pod's ephemeral volumes, which `path` finds by name. Idempotent.
     pub(crate) fn alias_ephemeral(&self, pod: &Pod, path: impl Fn(&str) -> Option<PathBuf>) {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         for volume in pintle_view::pod::volumes(pod) {
             if let Some((plugin, _)) = EPHEMERAL.iter().find(|(_, matches)| matches(volume))
                 && let Some(source) = path(&volume.name)

@@ -89,10 +89,10 @@ pub(super) fn resolve(
             let is_only_read = is_read_only(volume)
                 && storage::pod_claims(pod)
                     .all(|(other, name)| name != claim || is_read_only(other));
-            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-            let ignores_fs_group = state.claim(namespace, &claim).is_some_and(|claim| {
-                storage::annotation(&claim.metadata, storage::IGNORE_FS_GROUP) == Some("true")
-            });
+            let namespace = pod.namespace();
+            let ignores_fs_group = state
+                .claim(namespace, &claim)
+                .is_some_and(|claim| claim.annotation(storage::IGNORE_FS_GROUP) == Some("true"));
             Resolved {
                 source,
                 ignores_fs_group,
@@ -118,22 +118,20 @@ fn bound_volume(
     volume: &core::Volume,
     name: &str,
 ) -> Result<Source, PluginError> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.namespace();
     let about = |problem: &str| format!("error processing PVC {namespace}/{name}: {problem}");
     let waiting = |problem: &str| PluginError::Waiting(about(problem));
     let Some(claim) = state.claim(namespace, name) else {
         return Err(waiting("PVC not found"));
     };
     if volume.ephemeral.is_some() && !storage::is_for_pod(&claim, pod) {
-        let pod = pod.metadata.name.as_deref().unwrap_or_default();
+        let pod = pod.name();
         return Err(PluginError::Failed(format!(
             "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
         )));
     }
     let mut finalizers = claim.metadata.finalizers.iter().flatten();
-    if claim.metadata.deletion_timestamp.is_some()
-        && !finalizers.any(|it| it == storage::CLAIM_PROTECTION)
-    {
+    if claim.is_deleting() && !finalizers.any(|it| it == storage::CLAIM_PROTECTION) {
         return Err(waiting("PVC is being deleted"));
     }
     let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());
@@ -164,7 +162,7 @@ fn bound_volume(
 /// What is recorded of a PersistentVolume.
 pub(super) fn source_of(volume: &PersistentVolume) -> Source {
     let mut spec = volume.spec.clone().unwrap_or_default();
-    if let Some(options) = storage::annotation(&volume.metadata, BETA_MOUNT_OPTIONS) {
+    if let Some(options) = volume.annotation(BETA_MOUNT_OPTIONS) {
         spec.mount_options = Some(options.split(',').map(str::to_owned).collect());
     }
     Source::Persistent(Box::new(PersistentVolume {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::certificates::are_mounted;
 use pintle_view::pod::volumes;
 use tokio::sync::OwnedMutexGuard;
@@ -116,7 +117,7 @@ impl Turn {
     }
 
     fn add_sources(&mut self, owner: &Volumes, pod: &Pod) {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         for volume in volumes(pod) {
             let directory = owner.memory_path(uid, &volume.name).join(atomic::DATA);
             let sources =

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use pintle_host::regular;
+use pintle_kube_types::access::prelude::*;
 use pintle_shim::spec::{Mount, Propagation};
-use pintle_view::pod::{is_host_network, kernel_host_name};
+use pintle_view::pod::kernel_host_name;
 
 use super::{hosts, resolv};
 use crate::directory::{make_directory, set_mode};
@@ -16,7 +17,7 @@ use crate::{VolumeError, Volumes};
 impl Volumes {
     /// The name that `hostname` prints in a pod.
     pub fn hostname(&self, pod: &Pod) -> String {
-        if is_host_network(pod) {
+        if pod.host_network() {
             let node = rustix::system::uname();
             return node.nodename().to_string_lossy().into_owned();
         }
@@ -26,7 +27,7 @@ impl Volumes {
     /// Writes resolv.conf and hostname, once per sandbox, so that a container's edits last
     /// (containerd's `setupSandboxFiles`). Returns the messages of `DNSConfigForming` Events.
     pub fn write_sandbox_files(&self, pod: &Pod) -> Result<Vec<String>, VolumeError> {
-        let directory = self.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default());
+        let directory = self.pod_dir(pod.uid());
         make_directory(&directory, 0o750)?;
         let (conf, warnings) = resolv::resolv_conf(
             pod,

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Pod;
-use pintle_view::pod::{host_names, is_host_network};
+use pintle_kube_types::access::prelude::*;
+use pintle_view::pod::host_names;
 
 /// The content (`ensureHostsFile`). `host` reads the node's file, which may be in any encoding.
 pub(super) fn hosts(
@@ -13,7 +14,7 @@ pub(super) fn hosts(
     host: impl FnOnce() -> Vec<u8>,
 ) -> Vec<u8> {
     let mut text = Vec::new();
-    if is_host_network(pod) {
+    if pod.host_network() {
         text.extend(b"# Kubernetes-managed hosts file (host network).\n");
         text.extend(host());
     } else {

@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
 };
 use parking_lot::Mutex;
 use pintle_image::RootfsSpec;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::atomic::{self, Durability};
 use pintle_view::pod::volumes;
 use rustix::mount::MountFlags;
@@ -45,7 +46,7 @@ pub struct ImageVolume {
 impl Volumes {
     /// The `image` volumes that a container mounts.
     pub fn image_volumes(&self, pod: &Pod, container: &Container) -> Vec<ImageVolume> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let mounts = container.volume_mounts.as_deref().unwrap_or_default();
         volumes(pod)
             .filter_map(|volume| Some((&volume.name, volume.image.as_ref()?)))
@@ -72,7 +73,7 @@ impl Volumes {
         {
             return Ok(None);
         }
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let list = layer_list(&self.memory_path(uid, name));
         let layers = std::fs::read(&list).and_then(|json| Ok(serde_json::from_slice(&json)?));
         layers.map(Some).map_err(VolumeError::file("read", &list))

@@ -88,7 +88,7 @@ pub(super) fn of_volume(
     issued: &Issued,
     budget: &mut Budget,
 ) -> Result<Option<Payload>, VolumeError> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.namespace();
     let config_map = |name: &str, items, optional: Option<bool>, default, payload: &mut Builder| {
         let optional = optional.unwrap_or(false);
         let map = state.try_config_map(namespace, name)?;

@@ -56,7 +56,7 @@ impl Volumes {
         let Some(volume) = volumes(pod).find(|it| it.name == name && is_managed(it)) else {
             return Ok(None);
         };
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let mounted = self.manager.as_ref().and_then(|it| it.mounted(uid, volume));
         let missing = || VolumeError::NotMounted(name.to_owned());
         mounted.ok_or_else(missing).map(Some)

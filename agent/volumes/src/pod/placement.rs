@@ -8,6 +8,7 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use parking_lot::Mutex;
+use pintle_kube_types::access::prelude::*;
 use pintle_view::pod::volumes;
 
 use super::payload::Payload;
@@ -103,7 +104,7 @@ impl Volumes {
         payload: &Payload,
         in_memory: &mut u64,
     ) -> Result<(), VolumeError> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let directory = self.memory_path(uid, &volume.name);
         make_directory(&directory, 0o777)?;
         if self.may_mount && belongs_on_disk(volume) && mounted::is_vacant(&directory)? {
@@ -135,7 +136,7 @@ impl Volumes {
 
     /// The bytes of memory that the node holds for a pod's volumes, outside the pod's cgroup.
     pub fn memory_usage(&self, pod: &Pod) -> u64 {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let payloads = volumes(pod).filter(|it| is_payload_volume(it));
         (payloads.map(|it| self.memory_path(uid, &it.name)))
             .filter(|path| mounted::is_mount_point(path).is_ok_and(|it| !it))

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_host::resolv::{Conf, read};
-use pintle_view::pod::is_host_network;
+use pintle_kube_types::access::prelude::*;
 
 const MAX_DOMAIN_CHARACTERS: usize = 253;
 const MAX_SERVERS: usize = 3;
@@ -52,20 +52,20 @@ pub(super) fn resolv_conf(
 
 fn conf(pod: &Pod, host: &Conf, cluster_domain: &str, cluster_dns: IpAddr) -> Conf {
     let spec = pod.spec.as_ref();
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.namespace();
     let policy = spec
         .and_then(|spec| spec.dns_policy.as_deref())
         .unwrap_or("ClusterFirst");
     let mut conf = match policy {
         "None" => Conf::default(),
         // Cluster DNS forwards from the host's network namespace.
-        "Default" if !is_host_network(pod) && is_host_only(host) => Conf {
+        "Default" if !pod.host_network() && is_host_only(host) => Conf {
             servers: vec![cluster_dns.to_string()],
             ..host.clone()
         },
         "Default" => host.clone(),
         // On the node's network a pod resolves as the node does.
-        "ClusterFirst" if is_host_network(pod) => host.clone(),
+        "ClusterFirst" if pod.host_network() => host.clone(),
         _ => {
             let mut searches = vec![
                 format!("{namespace}.svc.{cluster_domain}"),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_view::clock;
 use pintle_view::pod::volumes;
 
@@ -33,7 +34,7 @@ pub(super) type Tokens = BTreeMap<(String, usize), Token>;
 /// Gets the tokens of a pod's volumes.
 pub(super) async fn fetch(room: &Volumes, pod: &Pod) -> Result<Tokens, VolumeError> {
     let mut tokens = Tokens::new();
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.uid();
     let now = room.clock.now();
     for volume in volumes(pod) {
         let sources = volume

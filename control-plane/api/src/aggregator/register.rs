@@ -124,7 +124,7 @@ impl Aggregator {
         let stored = self.lister.informer::<APIService>().list();
         let mut writes = Vec::new();
         for service in &stored {
-            let name = service.metadata.name.as_deref().unwrap_or_default();
+            let name = service.name();
             let (version, group) = name.split_once('.').unwrap_or_default();
             let is_served = missing.remove(&(group, version));
             let labels = service.metadata.labels.as_ref();
@@ -135,7 +135,7 @@ impl Aggregator {
                     && Priority::of(spec) == Priority::local(group, version, self.is_builtin)
             };
             if is_managed && !is_served {
-                if service.metadata.deletion_timestamp.is_none() {
+                if !service.is_deleting() {
                     writes.push(Write::Delete(APIService::clone(service)));
                 }
             } else if is_managed && !service.spec.as_ref().is_some_and(is_local) {

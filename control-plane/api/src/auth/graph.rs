@@ -14,6 +14,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::CSIDriver;
 use pintle_client::{Informer, PodView};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::references::{self, NodeAccess};
 use pintle_kube_types::{networks, storage};
 use pintle_util::sort::CollectTree as _;
@@ -49,7 +50,7 @@ pub type Edges = BTreeSet<(Target, String)>;
 
 /// The objects that a node may read because of a pod.
 pub fn pod_edges(pod: &PodView) -> Edges {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.namespace();
     let mut edges = Edges::new();
     if let Some(spec) = &pod.spec {
         references::readable_by_node(pod, spec, &mut |kind, name| {
@@ -116,7 +117,7 @@ impl Graph {
         };
         let secrets = references::volume_secrets_for_node(&volume)
             .map(|(namespace, name)| (Target::Secret, format!("{namespace}/{name}")));
-        let name = volume.metadata.name.clone().unwrap_or_default();
+        let name = volume.name().to_owned();
         secrets.chain([(Target::Volume, name)]).collect_tree()
     }
 

@@ -95,7 +95,7 @@ impl ClaimInUse {
                 && !pod.has_ended()
                 && storage::pod_claims(&pod).any(|(_, name)| old.name() == Some(&name))
             {
-                let pod = pod.metadata.name.as_deref().unwrap_or_default();
+                let pod = pod.name();
                 return Ok(Some(format!(
                     "the finalizer {CLAIM_PROTECTION} stays while pod {pod} uses the claim; delete the pod first"
                 )));

@@ -10,6 +10,7 @@ use pintle_api::auth::node::is_network_shared;
 use pintle_api::config::ApiConfig;
 use pintle_api::storage::lister::Lister;
 use pintle_client::from_object;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::external::Reserved;
 use pintle_kube_types::lookup::{at, text};
@@ -99,7 +100,7 @@ impl SecondaryNetworks {
             return review.old.map_or(Ok(()), |_| Err(review.refuse(new, &why)));
         }
         let pod: Pod = from_object(new)?;
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let namespace = pod.namespace();
         match networks::of_pod(&pod) {
             Err(error) => review.warnings.push(error.to_string()),
             Ok(all) => {

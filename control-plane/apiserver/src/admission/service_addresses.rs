@@ -12,6 +12,7 @@ use pintle_api::storage::key;
 use pintle_api::storage::lister::Lister;
 use pintle_client::PodView;
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::announce::Report;
 use pintle_kube_types::cluster_config::{POOLS, RANGES};
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
@@ -227,6 +228,6 @@ fn of_node(node: &Node) -> Vec<(IpNet, String)> {
         .map(IpNet::from)
         .chain(links.map(|it| it.trunc()))
         .chain(pods.filter_map(|it| cidr::parse(it)));
-    let owner = format!("node {}", node.metadata.name.as_deref().unwrap_or_default());
+    let owner = format!("node {}", node.name());
     all.map(|it| (it, owner.clone())).collect()
 }

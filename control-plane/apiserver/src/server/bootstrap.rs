@@ -19,6 +19,7 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_api::auth::UserInfo;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::balancing::{Forwarding, USUAL_FORWARDING};
 use pintle_kube_types::external::{API_ADDRESS, SERVER_ENDPOINTS};
 use pintle_kube_types::{Status, wireguard};
@@ -230,7 +231,7 @@ impl ApiServer {
 /// Creates an object unless there is one of its name.
 pub(super) async fn ensure<K: Kind>(client: &Client, object: &K) -> Result<(), Status> {
     let metadata = object.metadata();
-    let name = metadata.name.as_deref().unwrap_or_default();
+    let name = metadata.name();
     match client.get::<K>(metadata.namespace.as_deref(), name).await {
         Ok(_) => return Ok(()),
         Err(status) if status.is_not_found() => {}

@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Event, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use pintle_api::auth::UserInfo;
 use pintle_kube_types::GroupVersionResource;
+use pintle_kube_types::access::prelude::*;
 use serde_json::json;
 
 use super::{Api, CONFIG_MAPS, config_map};
@@ -36,7 +37,7 @@ fn client(api: &Api) -> Client {
 }
 
 async fn next(events: &mut InformerEvents<ConfigMap>) -> String {
-    let name = |object: &ConfigMap| object.metadata.name.clone().unwrap_or_default();
+    let name = |object: &ConfigMap| object.name().to_owned();
     match events.next().await.unwrap() {
         InformerEvent::Added(object) => format!("added {}", name(&object)),
         InformerEvent::Updated { new, .. } => format!("updated {}", name(&new)),

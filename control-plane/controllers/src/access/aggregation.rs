@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use pintle_client::{Client, Informer};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector;
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
@@ -46,7 +47,7 @@ impl Aggregation {
             });
             if matters {
                 for role in aggregated {
-                    keys.add(objects::name(&role.metadata).to_owned());
+                    keys.add(role.name().to_owned());
                 }
             }
         });
@@ -68,11 +69,7 @@ fn collect(root: &ClusterRole, all: &[Arc<ClusterRole>]) -> Vec<PolicyRule> {
     let mut pending = vec![root];
     while let Some(parent) = pending.pop() {
         for role in all.iter().filter(|role| selects(parent, role)) {
-            if reached
-                .insert(objects::name(&role.metadata), role)
-                .is_none()
-                && role.aggregation_rule.is_some()
-            {
+            if reached.insert(role.name(), role).is_none() && role.aggregation_rule.is_some() {
                 pending.push(role);
             }
         }

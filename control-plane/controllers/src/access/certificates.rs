@@ -79,7 +79,7 @@ impl Certificates {
             "metadata": {"resourceVersion": request.metadata.resource_version},
             "status": {"conditions": [{"type": kind, "status": "True", "reason": reason, "message": message}]},
         }));
-        let name = objects::name(&request.metadata);
+        let name = request.name();
         self.client
             .patch::<Request>(None, name, &patch, Some("approval"))
             .await?;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::certificates::v1::PodCertificateRequest;
 use pintle_client::{Client, DeleteParams, Informer};
+use pintle_kube_types::access::prelude::*;
 
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
@@ -56,7 +57,7 @@ impl Reconcile for Cleaner {
             precondition_uid: meta.uid.clone(),
             ..DeleteParams::default()
         };
-        let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+        let (namespace, name) = (meta.namespace.as_deref(), meta.name());
         let deleted = (self.client).delete::<PodCertificateRequest>(namespace, name, &params);
         match deleted.await {
             Err(error) if !error.is_not_found() => Err(error.into()),

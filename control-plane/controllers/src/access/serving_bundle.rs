@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use pintle_client::{Client, DeleteParams, Informer};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::certificates::{SERVING_SIGNER, normalize, serving_bundle_name};
 use pintle_kube_types::{Reason, Status};
 use tokio::sync::watch;
@@ -90,7 +91,7 @@ impl Reconcile for Publisher {
         }
         let params = DeleteParams::default();
         for bundle in self.bundles.list() {
-            let other = objects::name(&bundle.metadata);
+            let other = bundle.name();
             if is_own(&bundle)
                 && other != name
                 && let Err(error) = (self

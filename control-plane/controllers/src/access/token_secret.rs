@@ -9,6 +9,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use pintle_client::user::GROUP_AUTHENTICATED;
 use pintle_client::{Cached, Client, DeleteParams, Informer, UserInfo, object_key};
+use pintle_kube_types::access::prelude::*;
 use tokio::sync::watch;
 
 use super::Signer;
@@ -83,20 +84,14 @@ impl TokenSecrets {
         );
         let namespace = data.entry("namespace".to_owned()).or_default();
         if namespace.0.is_empty() {
-            namespace.0 = objects::namespace(meta).into();
+            namespace.0 = meta.namespace().into();
         }
         let token = data.entry("token".to_owned()).or_default();
         if token.0.is_empty() {
-            token.0 = self
-                .signer
-                .secret_token(account, objects::name(meta))?
-                .into_bytes();
+            token.0 = self.signer.secret_token(account, meta.name())?.into_bytes();
         }
         let annotations = next.metadata.annotations.get_or_insert_default();
-        annotations.insert(
-            ACCOUNT_UID.to_owned(),
-            objects::uid(&account.metadata).to_owned(),
-        );
+        annotations.insert(ACCOUNT_UID.to_owned(), account.uid().to_owned());
         Ok(next)
     }
 }
@@ -126,7 +121,7 @@ impl Reconcile for TokenSecrets {
         let namespace = meta.namespace.as_deref();
         // A live read: the account may be newer than the cache.
         match self.client.get::<ServiceAccount>(namespace, name).await {
-            Ok(account) if uid.is_none_or(|uid| uid == objects::uid(&account.metadata)) => {
+            Ok(account) if uid.is_none_or(|uid| uid == account.uid()) => {
                 // A later revision has its own event.
                 let is_same = |it: &Secret| it.metadata.resource_version == meta.resource_version;
                 let Some(secret) = self.client.load(cached).await?.filter(is_same) else {
@@ -144,7 +139,7 @@ impl Reconcile for TokenSecrets {
                     ..DeleteParams::default()
                 };
                 self.client
-                    .delete::<Secret>(namespace, objects::name(meta), &params)
+                    .delete::<Secret>(namespace, meta.name(), &params)
                     .await?;
             }
         }

@@ -40,7 +40,7 @@ pub(super) struct Reservations {
 
 /// Whether a pod uses no device and never will. A node unprepares a pod's claims before it reports the final phase.
 fn is_done(pod: &PodView) -> bool {
-    pod.has_ended() || (pods::is_terminating(pod) && pods::node_name(pod).is_none())
+    pod.has_ended() || (pod.is_deleting() && pods::node_name(pod).is_none())
 }
 
 fn claim_keys(pod: &PodView) -> Vec<String> {
@@ -63,7 +63,7 @@ fn needed_keys(pod: &PodView) -> Vec<String> {
 
 /// A pod's status can name any claim, but only its own counts.
 fn may_use(pod: &PodView, claim: &ResourceClaim) -> bool {
-    let shared = ClaimName::Shared(objects::name(&claim.metadata));
+    let shared = ClaimName::Shared(claim.name());
     device_claims::is_for_pod(claim, pod)
         || device_claims::of_pod(pod).iter().any(|it| it.1 == shared)
 }
@@ -105,7 +105,7 @@ impl Reservations {
         };
         if new.is_none_or(is_done) {
             // The pod may have ended before its status named them.
-            let owned = self.claims.by_owner(objects::uid(&pod.metadata));
+            let owned = self.claims.by_owner(pod.uid());
             let owned = owned.iter().map(|claim| object_key(&claim.metadata));
             return owned.chain(claim_keys(pod)).collect();
         }
@@ -127,7 +127,7 @@ impl Reservations {
         // A cache that is as recent as the claim has seen every pod that the claim refers to.
         let is_complete = self.pods.resource_version() >= objects::revision(meta);
         match self.pods.get(&objects::sibling(meta, name)) {
-            Some(pod) if objects::uid(&pod.metadata) == uid => return Ok(is_done(&pod)),
+            Some(pod) if pod.uid() == uid => return Ok(is_done(&pod)),
             _ if is_complete => return Ok(true),
             _ => {}
         }
@@ -136,7 +136,7 @@ impl Reservations {
             .get::<PodView>(meta.namespace.as_deref(), name)
             .await
         {
-            Ok(pod) => Ok(objects::uid(&pod.metadata) != uid || is_done(&pod)),
+            Ok(pod) => Ok(pod.uid() != uid || is_done(&pod)),
             Err(error) if error.is_not_found() => Ok(true),
             Err(error) => Err(error),
         }
@@ -165,7 +165,7 @@ impl Reservations {
         let users = self.pods.by_index(BY_CLAIM, &key);
         self.queue.keys.pace(key.as_str(), users.len());
         for pod in users {
-            let uid = objects::uid(&pod.metadata);
+            let uid = pod.uid();
             if consumers.len() >= MAX_CONSUMERS || known.contains(uid) || !may_use(&pod, claim) {
                 continue;
             }
@@ -173,7 +173,7 @@ impl Reservations {
                 consumers.push(Consumer {
                     api_group: None,
                     resource: "pods".to_owned(),
-                    name: objects::name(&pod.metadata).to_owned(),
+                    name: pod.name().to_owned(),
                     uid: uid.to_owned(),
                 });
             } else {
@@ -188,7 +188,7 @@ impl Reservations {
             .and_then(|it| it.reserved_for.as_deref())
             .unwrap_or_default();
         let allocation = status.and_then(|it| it.allocation.as_ref());
-        let is_deleted = cached.metadata.deletion_timestamp.is_some();
+        let is_deleted = cached.is_deleting();
         let mut consumers = Vec::new();
         for it in before {
             // Other consumers are removed by the controllers that added them.
@@ -238,7 +238,7 @@ impl Reservations {
                 precondition_resource_version: meta.resource_version.clone(),
                 ..DeleteParams::default()
             };
-            let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+            let (namespace, name) = (meta.namespace.as_deref(), meta.name());
             self.client
                 .delete::<ResourceClaim>(namespace, name, &unchanged)
                 .await?;
@@ -249,7 +249,7 @@ impl Reservations {
     /// Whether a claim's owner exists and is done. The garbage collector deletes the claims of one that is gone.
     fn is_finished(&self, claim: &ResourceClaim, name: &str, uid: &str) -> bool {
         let pod = self.pods.get(&objects::sibling(&claim.metadata, name));
-        pod.is_some_and(|pod| objects::uid(&pod.metadata) == uid && is_done(&pod))
+        pod.is_some_and(|pod| pod.uid() == uid && is_done(&pod))
     }
 }
 

@@ -13,6 +13,7 @@ use k8s_openapi::api::resource::v1::{
     DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice,
 };
 use pintle_client::{Client, EventRecorder, Informer, PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::tolerates;
 use pintle_util::sort::Order as _;
 
@@ -186,7 +187,7 @@ impl Reconcile for DeviceTaints {
             let pod = self
                 .pods
                 .get(&objects::sibling(&claim.metadata, &consumer.name));
-            let pod = pod.filter(|it| objects::uid(&it.metadata) == consumer.uid);
+            let pod = pod.filter(|it| it.uid() == consumer.uid);
             let wait = match pod.as_deref().map(|it| (it, pods::node_name(it))) {
                 Some((pod, _)) if !pods::is_active(pod) => continue,
                 None | Some((_, None)) => BINDING_RECHECK,

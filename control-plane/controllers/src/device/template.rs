@@ -51,7 +51,7 @@ fn template_keys(pod: &PodView) -> Vec<String> {
 }
 
 fn claim_name(pod: &impl Meta, entry: &str) -> String {
-    device_claims::generated_name(objects::name(pod), objects::uid(pod), entry)
+    device_claims::generated_name(pod.name(), pod.uid(), entry)
 }
 
 fn new_claim(pod: &PodView, entry: &str, template: &ResourceClaimTemplate) -> ResourceClaim {
@@ -193,7 +193,7 @@ impl Reconcile for Templates {
                 "metadata": {"uid": meta.uid},
                 "status": {"resourceClaimStatuses": statuses},
             }));
-            let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+            let (namespace, name) = (meta.namespace.as_deref(), meta.name());
             let write = self
                 .client
                 .patch_raw::<PodView>(namespace, name, &patch, Some("status"));

@@ -169,16 +169,12 @@ impl Migrations {
         let Some(first) = unfinished.iter().min_by_key(|migration| {
             let meta = &migration.metadata;
             let created = meta.creation_timestamp.as_ref().map(|time| time.0);
-            (
-                !migration.has_condition(RUNNING),
-                created,
-                objects::name(meta),
-            )
+            (!migration.has_condition(RUNNING), created, meta.name())
         }) else {
             return Ok(None);
         };
         // The role allows no `get`.
-        let name = objects::name(&first.metadata);
+        let name = first.name();
         let params = ListParams::default().fields(format!("metadata.name={name}"));
         let (mut stored, _) = self.client.list::<Migration>(None, &params).await?;
         let is_current =
@@ -232,7 +228,7 @@ impl Migrations {
         let status = migration.status.get_or_insert_default();
         if let (Some(definition), None) = (&definition, &status.resource_version) {
             definition
-                .start(&self.client, objects::name(&migration.metadata))
+                .start(&self.client, migration.metadata.name())
                 .await?;
         }
         let storage = definition.as_ref().map(Definition::storage_version);
@@ -264,7 +260,7 @@ impl Migrations {
                     .is_some_and(|definition| definition.has_outdated(object))
         });
         Ok(Pass {
-            uid: objects::uid(&migration.metadata).to_owned(),
+            uid: migration.uid().to_owned(),
             gvr,
             remaining: headers.into_iter().map(|object| object.metadata).collect(),
             total,
@@ -387,7 +383,7 @@ impl Reconcile for Migrations {
         };
         let mut migration = stored.clone();
         let pass = self.passes.lock().remove(key);
-        let mut pass = pass.filter(|pass| pass.uid == objects::uid(&stored.metadata));
+        let mut pass = pass.filter(|pass| pass.uid == stored.uid());
         let outcome = Box::pin(self.advance(key, &mut migration, &mut pass)).await;
         let progress = pass
             .iter()

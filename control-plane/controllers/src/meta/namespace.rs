@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::{
     Client, DeleteParams, Informer, ListParams, ObjectEventKind, PropagationPolicy, ResourceInfo,
 };
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{GroupVersionResource, Object};
 use pintle_reason as reason;
 use serde_json::json;
@@ -31,7 +32,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// Whether new objects may be made in the namespace.
 pub(crate) fn is_active(namespace: &Namespace) -> bool {
-    namespace.metadata.deletion_timestamp.is_none()
+    !namespace.is_deleting()
         && namespace
             .status
             .as_ref()
@@ -80,7 +81,7 @@ impl Namespaces {
         host.enqueue(&this.cache, &queue, |event| {
             let meta = &objects::sides(event).1?.metadata;
             let is_deleting = meta.deletion_timestamp.is_some();
-            is_deleting.then(|| objects::name(meta).to_owned())
+            is_deleting.then(|| meta.name().to_owned())
         });
         let controller = Arc::clone(&this);
         host.changes.subscribe(move |_, event| {
@@ -101,8 +102,8 @@ impl Namespaces {
         let mut changes = self.client.resource_changes();
         while changes.changed().await.is_ok() {
             for namespace in self.cache.list() {
-                if namespace.metadata.deletion_timestamp.is_some() {
-                    let name = objects::name(&namespace.metadata);
+                if namespace.is_deleting() {
+                    let name = namespace.name();
                     self.queue.add(name.to_owned());
                 }
             }
@@ -181,7 +182,7 @@ impl Namespaces {
 
     async fn finalize(&self, namespace: &Namespace) -> Result<(), ReconcileError> {
         let gvr = GroupVersionResource::of("", "v1", "namespaces");
-        let name = objects::name(&namespace.metadata);
+        let name = namespace.name();
         let mut object: Object = match self.client.dyn_get(&gvr, None, name).await {
             Ok(object) => object,
             Err(error) if error.is_not_found() => return Ok(()),
@@ -241,7 +242,7 @@ impl Reconcile for Namespaces {
             .iter()
             .flat_map(|spec| spec.finalizers.iter().flatten())
             .any(|finalizer| finalizer == FINALIZER);
-        if namespace.metadata.deletion_timestamp.is_none() || finalized {
+        if !namespace.is_deleting() || finalized {
             return Ok(());
         }
         let remains = self.empty(key).await;

@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::api::resource::v1::DeviceClass;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, ListParams, ObjectEvent, ObjectEventKind, to_object};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::{GroupVersionResource, Object, Status, quota};
 use pintle_util::sort::CollectTree as _;
@@ -88,7 +89,7 @@ impl ResourceQuotas {
         host.route(&this.quotas, &this, |this, event| {
             let (old, new) = objects::sides(event);
             let Some(quota) = new.or(old) else { return };
-            let namespace = objects::namespace(&quota.metadata).to_owned();
+            let namespace = quota.namespace().to_owned();
             if old.map(|old| &old.spec) == new.map(|new| &new.spec) {
                 this.queue.add_after(namespace, VERIFY_DELAY);
             } else {
@@ -167,8 +168,7 @@ impl ResourceQuotas {
 
     fn recount_all(&self, resource: &str) {
         for quota in self.quotas.by_index(BY_RESOURCE, resource) {
-            self.queue
-                .add(objects::namespace(&quota.metadata).to_owned());
+            self.queue.add(quota.namespace().to_owned());
         }
     }
 

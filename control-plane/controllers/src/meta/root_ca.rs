@@ -10,6 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Cached, Client, Informer};
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::Tree;
 use tokio::sync::watch;
 
@@ -49,14 +50,14 @@ impl RootCa {
         host.enqueue(&this.namespaces, &queue, objects::current_key);
         host.enqueue(&this.config_maps, &queue, |event| {
             let meta = &objects::latest(event)?.metadata;
-            (objects::name(meta) == CONFIG_MAP).then(|| objects::namespace(meta).to_owned())
+            (meta.name() == CONFIG_MAP).then(|| meta.namespace().to_owned())
         });
         let (mut pem, keys, namespaces) =
             (this.pem.clone(), queue.clone(), this.namespaces.clone());
         host.spawn(async move {
             while pem.changed().await.is_ok() {
                 for namespace in namespaces.list() {
-                    keys.add(objects::name(&namespace.metadata).to_owned());
+                    keys.add(namespace.name().to_owned());
                 }
             }
         });

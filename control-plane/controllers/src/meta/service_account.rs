@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, Informer, InformerEvent};
+use pintle_kube_types::access::prelude::*;
 
 use super::namespace::is_active;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
@@ -39,9 +40,9 @@ impl ServiceAccounts {
             let queue = queue.clone();
             host.watch(&this.accounts, move |event| {
                 if let InformerEvent::Deleted(account) = &event
-                    && objects::name(&account.metadata) == DEFAULT
+                    && account.name() == DEFAULT
                 {
-                    queue.add(objects::namespace(&account.metadata).to_owned());
+                    queue.add(account.namespace().to_owned());
                 }
             });
         }

@@ -151,14 +151,14 @@ impl Fencing {
 
     fn enqueue(&self, nodes: &[Arc<Node>]) {
         for node in nodes {
-            self.queue.add(objects::name(&node.metadata).to_owned());
+            self.queue.add(node.name().to_owned());
         }
     }
 
     fn on_node(&self, event: &InformerEvent<Node>) {
         let (old, new) = objects::sides(event);
         let Some(node) = new.or(old) else { return };
-        let name = objects::name(&node.metadata);
+        let name = node.name();
         let is_changed = self.roster.lock().set(name, new.and_then(as_witness));
         if is_changed && self.heard.lock().len() <= SMALL_CLUSTER {
             self.enqueue(&self.nodes.list());
@@ -171,12 +171,12 @@ impl Fencing {
     fn on_lease(&self, event: &InformerEvent<Lease>) {
         let renewed = |lease: &Lease| lease.spec.as_ref()?.renew_time.clone();
         if let (Some(old), Some(new)) = objects::sides(event)
-            && objects::namespace(&new.metadata) == LEASES
+            && new.namespace() == LEASES
             && renewed(old) != renewed(new)
-            && let Some(heard) = self.heard.lock().get_mut(objects::name(&new.metadata))
+            && let Some(heard) = self.heard.lock().get_mut(new.name())
         {
             *heard = (Instant::now(), true);
-            self.queue.add(objects::name(&new.metadata).to_owned());
+            self.queue.add(new.name().to_owned());
         }
     }
 
@@ -236,7 +236,7 @@ impl Fencing {
         } else if old.plan.witnesses.is_empty()
             && new.is_some_and(|it| !it.plan.witnesses.is_empty())
         {
-            let all = pods::on_node(&self.pods, objects::name(&node.metadata)).len();
+            let all = pods::on_node(&self.pods, node.name()).len();
             let message = format!(
                 "Arming the watchdog, which lets {movable} of the node's {all} pods move; if the node is isolated, a reset stops all of them"
             );
@@ -273,7 +273,7 @@ impl Fencing {
     }
 
     fn announce(&self, node: &Node, type_: &str, reason: &str, message: String) {
-        tracing::info!(node = objects::name(&node.metadata), "{message}");
+        tracing::info!(node = node.name(), "{message}");
         self.recorder
             .record(objects::reference(node), type_, reason, message);
     }
@@ -304,7 +304,7 @@ impl Fencing {
             },
             "spec": {"taints": taints},
         }));
-        let name = objects::name(&node.metadata);
+        let name = node.name();
         self.client.patch::<Node>(None, name, &patch, None).await?;
         Ok(())
     }
@@ -358,7 +358,7 @@ impl Fencing {
         bound: Millis,
         silence: Duration,
     ) -> Result<Millis, Vec<(Ipv4Addr, Message)>> {
-        let name = objects::name(&node.metadata);
+        let name = node.name();
         let nonce = self.nonces.hash_one(name);
         let new = || Suspect {
             node: name.to_owned(),
@@ -497,7 +497,7 @@ fn as_witness(node: &Node) -> Option<Peer> {
         IpAddr::V6(_) => None,
     })?;
     is_fit.then(|| Peer {
-        name: objects::name(&node.metadata).to_owned(),
+        name: node.name().to_owned(),
         address,
     })
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch};
+use pintle_kube_types::access::prelude::*;
 use serde_json::json;
 
 use super::ranges::NodeRanges;
@@ -42,9 +43,9 @@ impl NodeIpam {
             let (controller, queue) = (Arc::clone(&this), queue.clone());
             host.watch(&this.nodes, move |event| {
                 if let InformerEvent::Deleted(node) = &event {
-                    controller.release(objects::name(&node.metadata));
+                    controller.release(node.name());
                 } else if let Some(node) = objects::latest(&event) {
-                    let name = objects::name(&node.metadata);
+                    let name = node.name();
                     match pod_cidr(node) {
                         Some(cidr) => controller.ranges.lock().occupy(name, cidr),
                         None => queue.add(name.to_owned()),
@@ -59,7 +60,7 @@ impl NodeIpam {
             let mut ranges = controller.ranges.lock();
             for node in controller.nodes.list() {
                 if let Some(cidr) = pod_cidr(&node) {
-                    ranges.occupy(objects::name(&node.metadata), cidr);
+                    ranges.occupy(node.name(), cidr);
                 }
             }
         });

@@ -96,7 +96,7 @@ impl NodeLifecycle {
             let nodes = controller.nodes.list();
             let members = nodes
                 .iter()
-                .map(|node| (objects::name(&node.metadata).to_owned(), membership(node)));
+                .map(|node| (node.name().to_owned(), membership(node)));
             controller.zones.lock().begin(members, Instant::now());
         });
     }
@@ -106,7 +106,7 @@ impl NodeLifecycle {
         *self.rules.lock() = rules;
         self.zones.lock().set_rules(rules, Instant::now());
         for node in self.nodes.list() {
-            self.queue.add(objects::name(&node.metadata).to_owned());
+            self.queue.add(node.name().to_owned());
         }
     }
 
@@ -116,9 +116,9 @@ impl NodeLifecycle {
 
     fn on_lease(&self, event: &InformerEvent<Lease>) {
         match objects::sides(event) {
-            (_, Some(lease)) if objects::namespace(&lease.metadata) == LEASES => self.note(lease),
-            (Some(old), None) if objects::namespace(&old.metadata) == LEASES => {
-                self.renewed.lock().remove(objects::name(&old.metadata));
+            (_, Some(lease)) if lease.namespace() == LEASES => self.note(lease),
+            (Some(old), None) if old.namespace() == LEASES => {
+                self.renewed.lock().remove(old.name());
             }
             _ => {}
         }
@@ -126,7 +126,7 @@ impl NodeLifecycle {
 
     /// Counts a renewal that was not seen before as a heartbeat.
     fn note(&self, lease: &Lease) {
-        let name = objects::name(&lease.metadata);
+        let name = lease.name();
         if let Some(time) = lease.spec.as_ref().and_then(|it| it.renew_time.as_ref()) {
             // Held until the heartbeat counts, or a concurrent call would return before that.
             let mut renewed = self.renewed.lock();
@@ -140,7 +140,7 @@ impl NodeLifecycle {
         let (old, new) = objects::sides(event);
         let Some(node) = new else {
             if let Some(old) = old {
-                let name = objects::name(&old.metadata);
+                let name = old.name();
                 self.heard.lock().remove(name);
                 let shift = self.zones.lock().remove(name, Instant::now());
                 self.follow(&shift);
@@ -148,7 +148,7 @@ impl NodeLifecycle {
             }
             return;
         };
-        let name = objects::name(&node.metadata);
+        let name = node.name();
         if old.is_none() {
             self.about(node, "RegisteredNode", "Registered", "in");
         }
@@ -182,7 +182,7 @@ impl NodeLifecycle {
     }
 
     fn about(&self, node: &Node, reason: &str, what: &str, preposition: &str) {
-        let name = objects::name(&node.metadata);
+        let name = node.name();
         self.recorder.record(
             objects::reference(node),
             "Normal",
@@ -205,7 +205,7 @@ impl NodeLifecycle {
         }
         if shift.stopped || shift.resumed {
             for node in self.nodes.list() {
-                self.queue.add(objects::name(&node.metadata).to_owned());
+                self.queue.add(node.name().to_owned());
             }
         }
         for node in &shift.again {
@@ -226,14 +226,14 @@ impl NodeLifecycle {
         let heard = *self
             .heard
             .lock()
-            .entry(objects::name(&node.metadata).to_owned())
+            .entry(node.name().to_owned())
             .or_insert_with(|| self.uptime.now());
         self.uptime.until_overdue(heard.saturating_add(grace))
     }
 
     /// Says on a silent node that nothing is known of it; gives the node as it is then.
     async fn silence(&self, node: &Node) -> Result<Node, ReconcileError> {
-        let name = objects::name(&node.metadata);
+        let name = node.name();
         let mut next = node.clone();
         let was_ready = node.is_ready();
         if !mark_unknown(&mut next, self.clock.now()) {
@@ -254,7 +254,7 @@ impl NodeLifecycle {
 
     /// Which `NoExecute` taint the node is to have now.
     fn no_execute(&self, node: &Node) -> Option<&'static str> {
-        let name = objects::name(&node.metadata);
+        let name = node.name();
         let mut zones = self.zones.lock();
         let wanted = match node.condition("Ready").map(NodeCondition::status) {
             Some("False") => NOT_READY,
@@ -299,12 +299,7 @@ impl NodeLifecycle {
             "spec": {"taints": next},
         });
         self.client
-            .patch::<Node>(
-                None,
-                objects::name(&node.metadata),
-                &Patch::Merge(patch),
-                None,
-            )
+            .patch::<Node>(None, node.name(), &Patch::Merge(patch), None)
             .await?;
         Ok(())
     }

@@ -102,12 +102,12 @@ impl PodGc {
                 None if old.and_then(pods::node_name) != Some(node) => {
                     self.queue.add_after(key, self.quarantine);
                 }
-                Some(node) if pods::is_terminating(pod) && is_out_of_service(&node) => {
+                Some(node) if pod.is_deleting() && is_out_of_service(&node) => {
                     self.queue.add(key);
                 }
                 _ => {}
             },
-            None if pods::is_terminating(pod) => self.queue.add(key),
+            None if pod.is_deleting() => self.queue.add(key),
             None => {}
         }
     }
@@ -121,7 +121,7 @@ impl PodGc {
         };
         let name = new.or(old).and_then(|node| node.metadata.name.as_deref());
         for pod in pods::on_node(&self.pods, name.unwrap_or_default()) {
-            if new.is_none() || pods::is_terminating(&pod) {
+            if new.is_none() || pod.is_deleting() {
                 self.queue.add_after(object_key(&pod.metadata), delay);
             }
         }
@@ -155,11 +155,12 @@ impl PodGc {
     /// Whether the pod goes, and why.
     async fn cause(&self, pod: &PodView) -> Result<Option<Cause>, ReconcileError> {
         let Some(node) = pods::node_name(pod) else {
-            return Ok(pods::is_terminating(pod).then_some(Cause::Unscheduled));
+            return Ok(pod.is_deleting().then_some(Cause::Unscheduled));
         };
         match self.client.get::<Node>(None, node).await {
-            Ok(node) => Ok((pods::is_terminating(pod) && is_out_of_service(&node))
-                .then_some(Cause::OutOfService)),
+            Ok(node) => {
+                Ok((pod.is_deleting() && is_out_of_service(&node)).then_some(Cause::OutOfService))
+            }
             Err(error) if error.is_not_found() => Ok(Some(Cause::Orphaned)),
             Err(error) => Err(error.into()),
         }
@@ -190,7 +191,7 @@ impl PodGc {
             .client
             .delete::<PodView>(
                 pod.metadata.namespace.as_deref(),
-                objects::name(&pod.metadata),
+                pod.name(),
                 &DeleteParams {
                     grace_period_seconds: Some(0),
                     precondition_uid: pod.metadata.uid.clone(),
@@ -243,7 +244,7 @@ fn excess(mut finished: Vec<Arc<PodView>>, threshold: usize) -> Vec<Arc<PodView>
             status.phase.as_deref() == Some("Failed") && status.reason.as_deref() == Some("Evicted")
         });
         let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        (!evicted, created, objects::name(&pod.metadata).to_owned())
+        (!evicted, created, pod.name().to_owned())
     });
     let (mut counts, mut ranked) = (HashMap::<_, usize>::new(), Vec::new());
     for (index, pod) in finished.iter().enumerate().rev() {
@@ -295,7 +296,7 @@ mod tests {
         let names = |threshold| -> Vec<String> {
             excess(finished.clone(), threshold)
                 .iter()
-                .map(|pod| objects::name(&pod.metadata).to_owned())
+                .map(|pod| pod.name().to_owned())
                 .collect()
         };
         assert_eq!(names(2), ["evicted", "old"]);

@@ -13,6 +13,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::placement::tolerated_by;
 
 use super::uptime::Uptime;
@@ -74,7 +75,7 @@ impl TaintEviction {
         if before.unwrap_or_default() == after.unwrap_or_default() {
             return;
         }
-        for pod in pods::on_node(&self.pods, objects::name(&node.metadata)) {
+        for pod in pods::on_node(&self.pods, node.name()) {
             self.queue.add(object_key(&pod.metadata));
         }
     }
@@ -83,7 +84,7 @@ impl TaintEviction {
         let (old, new) = objects::sides(event);
         let Some(pod) = new else {
             if let Some(old) = old {
-                self.exposed.lock().remove(objects::uid(&old.metadata));
+                self.exposed.lock().remove(old.uid());
             }
             return;
         };
@@ -113,8 +114,8 @@ impl Reconcile for TaintEviction {
         let Some(node) = pods::node_name(&pod).and_then(|node| self.nodes.get(node)) else {
             return Ok(());
         };
-        let uid = objects::uid(&pod.metadata).to_owned();
-        if pods::is_terminating(&pod) {
+        let uid = pod.uid().to_owned();
+        if pod.is_deleting() {
             return Ok(());
         }
         let Verdict::Goes(after) = verdict(&pod, &evicting(&node)) else {

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use pintle_client::{Client, Informer, InformerEvent, Patch, View, object_key};
 use pintle_kube_types::GroupVersionResource;
 use pintle_kube_types::access::Meta;
-use pintle_kube_types::access::prelude::*;
+
 use pintle_kube_types::selector::Labels;
 use pintle_util::sort::Order as _;
 use serde_json::json;
@@ -82,8 +82,8 @@ pub(crate) fn watch<O: Selecting, K: View>(
         if meta.controller().is_some() {
             return Vec::new();
         }
-        let namespace = objects::namespace(meta);
-        let labels = meta.labels().into_iter().flatten();
+        let namespace = meta.namespace();
+        let labels = meta.labels().iter();
         let keys = labels.map(|label| selection::label_key(namespace, label));
         keys.chain([namespace.to_owned()]).collect()
     });
@@ -128,7 +128,7 @@ pub(crate) async fn claim<K: View>(
 ) -> Result<Vec<Arc<K>>, ReconcileError> {
     let uid = owner.reference.uid.as_str();
     // Orphans first: an adoption that reaches the cache between the two reads is then not missed.
-    let namespace = objects::namespace(owner.meta);
+    let namespace = owner.meta.namespace();
     let labels = owner.required_labels.into_iter().flatten();
     let keys = labels.map(|label| selection::label_key(namespace, label));
     let rarest = keys.min_by_key(|key| dependents.count_by_index(ORPHANS, key));
@@ -139,7 +139,7 @@ pub(crate) async fn claim<K: View>(
     if !found.is_empty() {
         // The sort is stable, so the later read of an object wins.
         candidates.extend(found);
-        candidates.order_by(|a, b| a.metadata().name().cmp(&b.metadata().name()));
+        candidates.order_by(|a, b| a.metadata().name().cmp(b.metadata().name()));
         candidates.dedup_by(|a, b| a.metadata().name() == b.metadata().name());
     }
     let mut claimed = Vec::with_capacity(candidates.len());
@@ -156,7 +156,7 @@ pub(crate) async fn claim<K: View>(
             }
             Claim::Ignore => continue,
             Claim::Release => (
-                owner::release_patch([uid], objects::uid(meta)),
+                owner::release_patch([uid], meta.uid()),
                 "$deleteFromPrimitiveList/finalizers",
             ),
             Claim::Adopt => {
@@ -165,7 +165,7 @@ pub(crate) async fn claim<K: View>(
                     checked = true;
                 }
                 (
-                    owner::adopt_patch(&owner.reference, objects::uid(meta)),
+                    owner::adopt_patch(&owner.reference, meta.uid()),
                     "finalizers",
                 )
             }
@@ -175,7 +175,7 @@ pub(crate) async fn claim<K: View>(
         }
         let patch = Patch::Strategic(patch);
         match client
-            .patch::<K>(meta.namespace(), objects::name(meta), &patch, None)
+            .patch::<K>(Some(meta.namespace()), meta.name(), &patch, None)
             .await
         {
             Ok(adopted) if selected => claimed.push(Arc::new(adopted)),

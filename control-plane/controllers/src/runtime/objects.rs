@@ -10,36 +10,14 @@ use pintle_kube_types::access::Meta;
 /// The key of a name in the same namespace as `meta`.
 pub(crate) fn sibling(meta: &impl Meta, name: &str) -> String {
     match meta.namespace() {
-        Some(namespace) if !namespace.is_empty() => format!("{namespace}/{name}"),
-        _ => name.to_owned(),
+        "" => name.to_owned(),
+        namespace => format!("{namespace}/{name}"),
     }
-}
-
-/// The object's name, empty if it has none.
-pub(crate) fn name(meta: &impl Meta) -> &str {
-    meta.name().unwrap_or_default()
-}
-
-/// The object's namespace, empty if it has none.
-pub(crate) fn namespace(meta: &impl Meta) -> &str {
-    meta.namespace().unwrap_or_default()
-}
-
-/// The object's uid, empty if it has none.
-pub(crate) fn uid(meta: &impl Meta) -> &str {
-    meta.uid().unwrap_or_default()
-}
-
-/// The value of one of the object's labels.
-pub(crate) fn label<'a>(meta: &'a impl Meta, key: &str) -> Option<&'a str> {
-    meta.labels()?.get(key).map(String::as_str)
 }
 
 /// The revision the object was last changed at.
 pub(crate) fn revision(meta: &impl Meta) -> u64 {
-    meta.resource_version()
-        .and_then(|version| version.parse().ok())
-        .unwrap_or(0)
+    meta.resource_version().parse().unwrap_or(0)
 }
 
 /// What an event says it is about.
@@ -48,13 +26,14 @@ where
     K: k8s_openapi::Resource + Metadata<Ty: Meta>,
 {
     let meta = object.metadata();
+    let unless_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     ObjectReference {
         api_version: Some(K::API_VERSION.to_owned()),
         kind: Some(K::KIND.to_owned()),
-        name: meta.name().map(str::to_owned),
-        namespace: meta.namespace().map(str::to_owned),
-        uid: meta.uid().map(str::to_owned),
-        resource_version: meta.resource_version().map(str::to_owned),
+        name: unless_empty(meta.name()),
+        namespace: unless_empty(meta.namespace()),
+        uid: unless_empty(meta.uid()),
+        resource_version: unless_empty(meta.resource_version()),
         field_path: None,
     }
 }

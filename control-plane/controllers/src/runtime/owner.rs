@@ -3,7 +3,7 @@
 use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use pintle_kube_types::access::Meta;
-use pintle_kube_types::access::prelude::*;
+
 use serde_json::{Value, json};
 
 /// A reference that makes `owner` the managing owner.
@@ -14,8 +14,8 @@ where
     OwnerReference {
         api_version: K::API_VERSION.to_owned(),
         kind: K::KIND.to_owned(),
-        name: owner.metadata().name().unwrap_or_default().to_owned(),
-        uid: owner.metadata().uid().unwrap_or_default().to_owned(),
+        name: owner.metadata().name().to_owned(),
+        uid: owner.metadata().uid().to_owned(),
         controller: Some(true),
         block_owner_deletion: Some(true),
     }

@@ -10,6 +10,7 @@ use pintle_client::{
     Client, DeleteParams, EventRecorder, Informer, PodView, object_key, to_object,
 };
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Object, Status};
 use pintle_reason as reason;
 use serde::Deserialize;
@@ -92,8 +93,8 @@ impl PodControl {
         self.expectations
             .satisfied(key, self.pods.resource_version(), |pod| {
                 self.pods.get(pod).map(|pod| Seen {
-                    uid: objects::uid(&pod.metadata).to_owned(),
-                    deleting: pods::is_terminating(&pod),
+                    uid: pod.uid().to_owned(),
+                    deleting: pod.is_deleting(),
                 })
             })
     }
@@ -117,8 +118,7 @@ impl PodControl {
     pub(crate) async fn create(&self, owner: &Owner<'_>, pods: &[Pod]) -> Result<(), Status> {
         slow_start(pods.len(), |index| async move {
             let pod = &pods[index];
-            self.create_one(owner, objects::name(&pod.metadata), &to_object(pod)?)
-                .await
+            self.create_one(owner, pod.name(), &to_object(pod)?).await
         })
         .await
     }
@@ -172,19 +172,19 @@ impl PodControl {
         };
         match self
             .client
-            .delete::<PodView>(meta.namespace.as_deref(), objects::name(meta), &params)
+            .delete::<PodView>(meta.namespace.as_deref(), meta.name(), &params)
             .await
         {
-            Ok(()) => self.record(owner, Verb::Delete, objects::name(meta), None),
+            Ok(()) => self.record(owner, Verb::Delete, meta.name(), None),
             // Gone, or replaced by another pod of that name.
             Err(error) if error.is_not_found() || error.is_conflict() => return Ok(()),
             Err(error) => {
-                self.record(owner, Verb::Delete, objects::name(meta), Some(&error));
+                self.record(owner, Verb::Delete, meta.name(), Some(&error));
                 return Err(error);
             }
         }
         self.expectations
-            .deleted(&owner.key, object_key(meta), objects::uid(meta).to_owned());
+            .deleted(&owner.key, object_key(meta), meta.uid().to_owned());
         Ok(())
     }
 

@@ -26,7 +26,7 @@ pub(crate) fn was_only_bound(old: &PodView, new: &PodView) -> bool {
         && node_name(new).is_some()
         && [old, new]
             .iter()
-            .all(|pod| phase(pod) == "Pending" && !is_terminating(pod) && !pod.is_ready())
+            .all(|pod| phase(pod) == "Pending" && !pod.is_deleting() && !pod.is_ready())
         && before.labels == after.labels
         && before.annotations == after.annotations
         && before.finalizers == after.finalizers
@@ -41,10 +41,7 @@ pub(crate) async fn disrupt(
     now: Timestamp,
 ) -> Result<(), Status> {
     let meta = &pod.metadata;
-    let (namespace, name) = (
-        meta.namespace.as_deref(),
-        meta.name.as_deref().unwrap_or_default(),
-    );
+    let (namespace, name) = (meta.namespace.as_deref(), meta.name());
     let is_set = pod
         .condition("DisruptionTarget")
         .is_some_and(|it| it.status == "True" && it.reason.as_deref() == Some(reason));
@@ -78,14 +75,9 @@ pub(crate) fn phase(pod: &PodView) -> &str {
         .unwrap_or("Pending")
 }
 
-/// Whether the pod is being deleted.
-pub(crate) fn is_terminating(pod: &PodView) -> bool {
-    pod.metadata.deletion_timestamp.is_some()
-}
-
 /// Whether the pod counts towards a workload's replicas.
 pub(crate) fn is_active(pod: &PodView) -> bool {
-    !pod.has_ended() && !is_terminating(pod)
+    !pod.has_ended() && !pod.is_deleting()
 }
 
 /// Since when the pod is ready.

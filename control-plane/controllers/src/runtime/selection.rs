@@ -9,10 +9,9 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::ReplicationController;
 use pintle_client::{Informer, Kind, PodView};
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector::Labels;
 use pintle_util::sort::Order as _;
-
-use super::objects;
 
 const BY_LABEL: &str = "label";
 const BY_SELECTOR: &str = "selector";
@@ -29,9 +28,7 @@ pub(crate) fn pods<'a>(
 ) -> Vec<Arc<PodView>> {
     pods.add_index(BY_LABEL, |pod| {
         let labels = pod.metadata.labels.iter().flatten();
-        labels
-            .map(|it| label_key(objects::namespace(&pod.metadata), it))
-            .collect()
+        labels.map(|it| label_key(pod.namespace(), it)).collect()
     });
     let keys = required.into_iter().map(|it| label_key(namespace, it));
     match keys.min_by_key(|key| pods.count_by_index(BY_LABEL, key)) {
@@ -90,7 +87,7 @@ fn child(parent: &str, edge: impl Hash) -> String {
 }
 
 fn path<K: Selecting>(object: &K) -> Vec<String> {
-    let mut node = objects::namespace(object.metadata()).to_owned();
+    let mut node = object.metadata().namespace().to_owned();
     let mut path = vec![node.clone()];
     for label in object.required_labels().into_iter().flatten() {
         node = child(&node, label);
@@ -103,10 +100,7 @@ fn path<K: Selecting>(object: &K) -> Vec<String> {
 /// The end marks of the paths that consist of the pod's labels.
 fn ends(pod: &impl Meta, exists: impl Fn(&str) -> bool) -> Vec<String> {
     let mut ends = Vec::new();
-    let mut open = vec![(
-        objects::namespace(pod).to_owned(),
-        pod.labels().into_iter().flatten(),
-    )];
+    let mut open = vec![(pod.namespace().to_owned(), pod.labels().iter())];
     while let Some((node, mut later)) = open.pop() {
         if exists(&node) {
             ends.push(child(&node, ()));

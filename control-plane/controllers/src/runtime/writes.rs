@@ -3,9 +3,8 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, DeleteParams, Kind, Patch, PodView};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use serde_json::Value;
-
-use super::objects;
 
 /// Deletes the object with this name and UID, unless it is gone.
 pub(crate) async fn delete<K: Kind>(client: &Client, meta: &ObjectMeta) -> Result<(), Status> {
@@ -13,7 +12,7 @@ pub(crate) async fn delete<K: Kind>(client: &Client, meta: &ObjectMeta) -> Resul
         precondition_uid: meta.uid.clone(),
         ..DeleteParams::default()
     };
-    let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+    let (namespace, name) = (meta.namespace.as_deref(), meta.name());
     match client.delete::<K>(namespace, name, &params).await {
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(()),
@@ -27,7 +26,7 @@ pub(crate) async fn patch_status(
     patch: Value,
 ) -> Result<bool, Status> {
     let (meta, patch) = (&pod.metadata, Patch::Strategic(patch));
-    let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+    let (namespace, name) = (meta.namespace.as_deref(), meta.name());
     let patched = client.patch_raw::<PodView>(namespace, name, &patch, Some("status"));
     match patched.await {
         Err(error) if !error.is_not_found() => Err(error),

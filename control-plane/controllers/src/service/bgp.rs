@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_client::{Client, DynamicObject, Informer, Patch};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::bgp::{Neighbor, RESOURCE, SessionState, is_affected, session_state};
 use pintle_kube_types::cluster_config::Spec;
 use pintle_kube_types::lookup::{at, entries};
@@ -51,7 +52,7 @@ impl BgpNeighbors {
             tokio::time::sleep(DELAY).await;
             while nodes.try_next().is_some() || neighbors.try_next().is_some() {}
             for neighbor in self.neighbors.list() {
-                self.queue.add(objects::name(&neighbor.metadata).to_owned());
+                self.queue.add(neighbor.name().to_owned());
             }
             loop {
                 tokio::select! {
@@ -70,7 +71,7 @@ impl BgpNeighbors {
         let nodes = self.nodes.list();
         let selected = nodes.iter().filter(|it| neighbor.selects(it));
         let mut states: Vec<_> = selected
-            .map(|it| (objects::name(&it.metadata), session_state(it, name)))
+            .map(|it| (it.name(), session_state(it, name)))
             .collect();
         states.order();
         let established = states

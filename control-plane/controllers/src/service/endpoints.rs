@@ -67,7 +67,7 @@ impl EndpointsController {
             if let Some(node) = new.or(old)
                 && old.is_some_and(is_unreachable) != new.is_some_and(is_unreachable)
             {
-                let name = objects::name(&node.metadata);
+                let name = node.name();
                 for key in membership::on_node(&this.services, &this.pods, name) {
                     this.queue.add(key);
                 }
@@ -180,7 +180,7 @@ fn subsets(
     let everyone = membership::publishes_not_ready(service);
     let mut by_ports: BTreeMap<Vec<PortKey>, EndpointSubset> = BTreeMap::new();
     for pod in members {
-        if pod.has_ended() || (pods::is_terminating(pod) && !everyone) {
+        if pod.has_ended() || (pod.is_deleting() && !everyone) {
             continue;
         }
         let Some(address) = membership::address(pod, family(service)) else {

@@ -96,7 +96,7 @@ impl EndpointSlices {
     /// has, those of some Services are shared out.
     fn on_node(&self, event: &InformerEvent<Node>) {
         let (old, new) = objects::sides(event);
-        let Some(name) = new.or(old).map(|node| objects::name(&node.metadata)) else {
+        let Some(name) = new.or(old).map(|node| node.name()) else {
             self.nodes_weighed.notify_one();
             return;
         };
@@ -147,15 +147,15 @@ impl EndpointSlices {
         let Some(wanted) = membership::pod_selector(&service) else {
             return Ok(());
         };
-        if service.metadata.deletion_timestamp.is_some() {
+        if service.is_deleting() {
             return Ok(());
         }
         let up_to_date =
             self.expectations
                 .satisfied(key, self.slices.resource_version(), |slice| {
                     self.slices.get(slice).map(|slice| Seen {
-                        uid: objects::uid(&slice.metadata).to_owned(),
-                        deleting: slice.metadata.deletion_timestamp.is_some(),
+                        uid: slice.uid().to_owned(),
+                        deleting: slice.is_deleting(),
                     })
                 });
         if !up_to_date {
@@ -164,7 +164,7 @@ impl EndpointSlices {
         let members = membership::members(&self.pods, &service, wanted);
         self.queue.pace(key, members.len());
         let mut slices = self.slices.by_index(BY_SERVICE, key);
-        slices.retain(|slice| slice.metadata.deletion_timestamp.is_none());
+        slices.retain(|slice| !slice.is_deleting());
         {
             let written = self.written.lock();
             let behind = slices.iter().any(|slice| {
@@ -285,12 +285,8 @@ impl EndpointSlices {
             let slice = object_key(&created.metadata);
             let revision = objects::revision(&created.metadata);
             self.written.lock().insert(slice.clone(), revision);
-            self.expectations.created(
-                key,
-                slice,
-                objects::uid(&created.metadata).to_owned(),
-                revision,
-            );
+            self.expectations
+                .created(key, slice, created.uid().to_owned(), revision);
         }
         for slice in plan.update {
             let updated = self.client.update(&slice).await?;
@@ -302,7 +298,7 @@ impl EndpointSlices {
         for slice in plan.delete {
             let meta = &slice.metadata;
             writes::delete::<EndpointSlice>(&self.client, meta).await?;
-            let uid = objects::uid(meta).to_owned();
+            let uid = meta.uid().to_owned();
             self.expectations.deleted(key, object_key(meta), uid);
         }
         Ok(())
@@ -349,7 +345,7 @@ pub(super) fn families(service: &Service) -> Vec<String> {
 }
 
 fn labels(service: &Service) -> selector::Labels {
-    let name = objects::name(&service.metadata);
+    let name = service.name();
     membership::labels(service, &[(SERVICE_NAME, name), (MANAGED_BY, MANAGER)])
 }
 
@@ -376,7 +372,7 @@ fn endpoint(
     address: &str,
     serving: bool,
 ) -> Endpoint {
-    let terminating = pods::is_terminating(pod);
+    let terminating = pod.is_deleting();
     let mut endpoint = Endpoint {
         addresses: vec![address.to_owned()],
         conditions: Some(EndpointConditions {
@@ -395,7 +391,7 @@ fn endpoint(
 }
 
 fn new_slice(service: &Service, new: plan::NewSlice) -> EndpointSlice {
-    let name = objects::name(&service.metadata);
+    let name = service.name();
     EndpointSlice {
         metadata: ObjectMeta {
             // Room for the random suffix within a name of 253 characters.

@@ -26,7 +26,6 @@ use pintle_kube_types::cidr::IpNet;
 use pintle_kube_types::external::{Claims, Places};
 use pintle_kube_types::load_balancer::{self, Applicant, PROXY, Pool, Port, UNLISTED};
 use pintle_kube_types::selector::Labels;
-use pintle_kube_types::storage;
 use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::json;
 
@@ -93,7 +92,7 @@ impl LoadBalancers {
             client,
         });
         this.services.add_index(BALANCERS, |service| {
-            let keys = [objects::namespace(&service.metadata), ""];
+            let keys = [service.namespace(), ""];
             keys.into_iter()
                 .filter(|_| is_balancer(service))
                 .map(str::to_owned)
@@ -131,7 +130,7 @@ impl LoadBalancers {
         host.route(&this.nodes, &this, |this, event| {
             let (old, new) = objects::sides(event);
             if let Some(node) = new.or(old) {
-                this.observe_node(objects::name(&node.metadata));
+                this.observe_node(node.name());
             }
             if old.is_some_and(is_eligible) != new.is_some_and(is_eligible)
                 || old.is_some_and(is_trusted) != new.is_some_and(is_trusted)
@@ -144,11 +143,11 @@ impl LoadBalancers {
             if let (old, Some(new)) = objects::sides(event)
                 && old.is_none_or(|old| old.metadata.labels != new.metadata.labels)
             {
-                this.look_at(objects::name(&new.metadata));
+                this.look_at(new.name());
             }
         });
         this.slices.add_index(BACKENDS_OF, |slice| {
-            let is_headless = objects::label(&slice.metadata, HEADLESS_LABEL).is_some();
+            let is_headless = slice.label(HEADLESS_LABEL).is_some();
             Vec::from_iter(service_of(slice).filter(|_| !is_headless))
         });
         host.route(&this.slices, &this, |this, event| {
@@ -204,7 +203,7 @@ impl LoadBalancers {
             self.queue.add(key);
         }
         for node in self.nodes.list() {
-            self.observe_node(objects::name(&node.metadata));
+            self.observe_node(node.name());
         }
         Ok(())
     }
@@ -215,7 +214,7 @@ impl LoadBalancers {
     }
 
     fn namespace_labels(&self, service: &Service) -> Labels {
-        let namespace = self.namespaces.get(objects::namespace(&service.metadata));
+        let namespace = self.namespaces.get(service.namespace());
         namespace
             .and_then(|it| it.metadata.labels.clone())
             .unwrap_or_default()
@@ -355,7 +354,7 @@ impl LoadBalancers {
         let mut able: Vec<&str> = nodes
             .iter()
             .filter(|node| is_eligible(node))
-            .map(|node| objects::name(&node.metadata))
+            .map(|node| node.name())
             .filter(|name| {
                 with_endpoints
                     .as_ref()
@@ -418,7 +417,7 @@ impl LoadBalancers {
         });
         let meta = &service.metadata;
         let patch = Patch::Merge(patch);
-        let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+        let (namespace, name) = (meta.namespace.as_deref(), meta.name());
         let patched = self
             .client
             .patch::<Service>(namespace, name, &patch, Some("status"));
@@ -453,11 +452,11 @@ fn has_leftovers(service: &Service) -> bool {
 
 /// Whether clients outside can be sent to the node.
 fn is_eligible(node: &Node) -> bool {
-    node.is_ready() && objects::label(&node.metadata, EXCLUDED).is_none()
+    node.is_ready() && node.label(EXCLUDED).is_none()
 }
 
 fn is_trusted(node: &Node) -> bool {
-    objects::label(&node.metadata, TRUSTED).is_some()
+    node.label(TRUSTED).is_some()
 }
 
 /// A false subnet would leave an address to an election without candidates, and a false term would assign the
@@ -494,7 +493,7 @@ fn is_local(service: &Service) -> bool {
 }
 
 fn service_of(slice: &EndpointSlice) -> Option<String> {
-    let name = objects::label(&slice.metadata, SERVICE_NAME)?;
+    let name = slice.label(SERVICE_NAME)?;
     Some(objects::sibling(&slice.metadata, name))
 }
 
@@ -550,7 +549,7 @@ impl Reconcile for LoadBalancers {
             .iter()
             .filter(|it| is_on_node(it));
         let is_published = stored.eq(ingress.iter().filter(|it| is_on_node(it)))
-            && storage::annotation(&service.metadata, UNLISTED) == unlisted.as_deref();
+            && service.annotation(UNLISTED) == unlisted.as_deref();
         if current != *given || announcer != chosen || !is_recorded || !is_published {
             revision = self.write(&service, &allocation, &chosen).await?;
         }

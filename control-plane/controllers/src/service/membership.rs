@@ -14,8 +14,8 @@ use pintle_kube_types::selector;
 use pintle_kube_types::validation::endpoint_ip;
 use pintle_util::sort::CollectTree as _;
 
+use crate::runtime::pods;
 use crate::runtime::selection::{self, Selecting};
-use crate::runtime::{objects, pods};
 
 /// Set on slices and endpoints of a Service without a cluster address.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -72,7 +72,7 @@ pub(crate) fn members(
     service: &Service,
     wanted: &selector::Labels,
 ) -> Vec<Arc<PodView>> {
-    let mut members = selection::pods(pods, objects::namespace(&service.metadata), wanted);
+    let mut members = selection::pods(pods, service.namespace(), wanted);
     members.retain(|pod| selector::contains_all(wanted, pod.metadata.labels.as_ref()));
     members
 }
@@ -92,7 +92,7 @@ impl<'a> Unreachable<'a> {
             match nodes.get(name) {
                 Some(node) if is_unreachable(&node) => lost.extend([name]),
                 Some(_) if !has_others => {
-                    let is_active = !pod.has_ended() && !pods::is_terminating(pod);
+                    let is_active = !pod.has_ended() && !pod.is_deleting();
                     has_others = is_active && address(pod, family).is_some();
                 }
                 _ => {}
@@ -165,7 +165,7 @@ fn view(pod: &PodView) -> impl PartialEq + '_ {
         addresses(pod),
         pod.is_ready(),
         pod.has_ended(),
-        pods::is_terminating(pod),
+        pod.is_deleting(),
         pods::node_name(pod),
         spec.and_then(|spec| spec.hostname.as_deref()),
         spec.and_then(|spec| spec.subdomain.as_deref()),
@@ -196,7 +196,7 @@ pub(crate) fn address<'a>(pod: &'a PodView, family: &str) -> Option<&'a str> {
 pub(crate) fn published_hostname(pod: &PodView, service: &Service) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let subdomain = spec.subdomain.as_deref()?;
-    if subdomain != objects::name(&service.metadata) {
+    if subdomain != service.name() {
         return None;
     }
     spec.hostname

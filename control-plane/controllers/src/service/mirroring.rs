@@ -71,7 +71,7 @@ impl Mirroring {
             .as_ref()
             .is_none_or(BTreeMap::is_empty)
             && meta.deletion_timestamp.is_none()
-            && objects::label(meta, SKIP_LABEL) != Some("true")
+            && meta.label(SKIP_LABEL) != Some("true")
             && meta
                 .annotations
                 .as_ref()
@@ -81,7 +81,7 @@ impl Mirroring {
 
     async fn mirror(&self, endpoints: &Endpoints) -> Result<(), Status> {
         let template = slice_metadata(endpoints);
-        let name = objects::name(&endpoints.metadata);
+        let name = endpoints.name();
         let params = ListParams {
             label_selector: Some(format!("{MANAGED_BY}={MANAGER},{SERVICE_NAME}={name}")),
             ..ListParams::default()
@@ -160,13 +160,13 @@ fn enqueue<K: Kind>(
 
 /// The key of the Endpoints that a slice mirrors.
 fn source_key(slice: &ObjectMeta) -> Option<String> {
-    let name = objects::label(slice, SERVICE_NAME)?;
-    (objects::label(slice, MANAGED_BY)? == MANAGER).then(|| objects::sibling(slice, name))
+    let name = slice.label(SERVICE_NAME)?;
+    (slice.label(MANAGED_BY)? == MANAGER).then(|| objects::sibling(slice, name))
 }
 
 fn slice_metadata(endpoints: &Endpoints) -> ObjectMeta {
     let meta = &endpoints.metadata;
-    let name = objects::name(meta);
+    let name = meta.name();
     let mut labels = meta.labels.clone().unwrap_or_default();
     labels.insert(SERVICE_NAME.to_owned(), name.to_owned());
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
@@ -187,7 +187,7 @@ fn slice_metadata(endpoints: &Endpoints) -> ObjectMeta {
 fn changes(endpoints: &Endpoints, template: &ObjectMeta, existing: Vec<EndpointSlice>) -> Plan {
     let mut unused: Vec<Arc<EndpointSlice>> = existing
         .into_iter()
-        .filter(|slice| slice.metadata.deletion_timestamp.is_none())
+        .filter(|slice| !slice.is_deleting())
         .map(Arc::new)
         .collect();
     let mut total = Plan::default();

@@ -17,7 +17,7 @@ use pintle_kube_types::selector;
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, pods, selection};
+use crate::runtime::{objects, selection};
 
 /// Whom it acts as.
 const ACCOUNT: &str = "service-controller";
@@ -70,7 +70,7 @@ impl Reconcile for NetworkPolicies {
         let Some(policy) = self.policies.get(key) else {
             return Ok(());
         };
-        let namespace = objects::namespace(&policy.metadata);
+        let namespace = policy.namespace();
         let selector = pod_selector(&policy);
         let Some(wanted) = selector.filter(|wanted| !selector::is_empty(wanted)) else {
             return Ok(());

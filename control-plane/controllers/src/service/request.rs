@@ -8,15 +8,15 @@ use std::net::IpAddr;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServicePort};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::announce::Announcer;
 use pintle_kube_types::external::Places;
 use pintle_kube_types::load_balancer::{self, Applicant, HOLD, POOL_ANNOTATIONS, Port};
 use pintle_kube_types::selector::Labels;
-use pintle_kube_types::storage::{self, AVOIDED_ADDRESSES, RESTORED_ADDRESSES};
+use pintle_kube_types::storage::{AVOIDED_ADDRESSES, RESTORED_ADDRESSES};
 use pintle_util::sort::{CollectTree as _, Tree as _};
 
 use super::endpointslice::families;
-use crate::runtime::objects;
 
 const METALLB_IPS: [&str; 2] = [
     "metallb.io/loadBalancerIPs",
@@ -265,14 +265,14 @@ impl Request {
         announced.retain(|it| is_announced && !on_nodes.contains(it));
         let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
         let listed = |key: &str| {
-            let list = storage::annotation(&service.metadata, key).unwrap_or_default();
+            let list = service.annotation(key).unwrap_or_default();
             list.split(',').filter_map(|it| it.parse::<IpAddr>().ok())
         };
         Self {
             created: service.metadata.creation_timestamp.as_ref().map(|it| it.0),
             places: Places::of(service),
             is_foreign: around.is_foreign,
-            is_held: load_balancer::is_held(storage::annotation(&service.metadata, HOLD)),
+            is_held: load_balancer::is_held(service.annotation(HOLD)),
             applicant: Applicant::of(service, around.namespace_labels),
             node_port: around.node_port,
             on_nodes,
@@ -291,7 +291,7 @@ impl Request {
                 || recorded(service).is_some_and(|it| it != summary(service)),
             pool: value(POOL_ANNOTATIONS).map(|it| it.chars().take(253).collect()),
             sharing_key: key.map(str::to_owned),
-            namespace: objects::namespace(&service.metadata).to_owned(),
+            namespace: service.namespace().to_owned(),
             partners: value(CILIUM_NAMESPACES).unwrap_or(default).to_owned(),
             ports: ports(service, |it| Some(it.port)),
             local: is_local.then(|| spec.selector.unwrap_or_default()),

@@ -12,6 +12,7 @@ use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use pintle_client::{Client, Informer, ListParams};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::external::cluster_addresses;
 use pintle_kube_types::service_cidr::{ALLOCATOR, MANAGED_BY, cidrs};
 
@@ -57,8 +58,8 @@ impl ServiceCidrs {
 
     fn enqueue_terminating(&self) {
         for object in self.objects.list() {
-            if object.metadata.deletion_timestamp.is_some() {
-                self.queue.add(objects::name(&object.metadata).to_owned());
+            if object.is_deleting() {
+                self.queue.add(object.name().to_owned());
             }
         }
     }
@@ -69,7 +70,7 @@ impl ServiceCidrs {
             .client
             .list::<ServiceCIDR>(None, &ListParams::default())
             .await?;
-        remaining.retain(|it| it.metadata.deletion_timestamp.is_none());
+        remaining.retain(|it| !it.is_deleting());
         let remaining: Vec<_> = remaining.iter().flat_map(cidrs).collect();
         let own: Vec<_> = cidrs(object).collect();
         let params = ListParams {
@@ -77,9 +78,8 @@ impl ServiceCidrs {
             ..ListParams::default()
         };
         let (addresses, _) = self.client.list::<IPAddress>(None, &params).await?;
-        self.queue
-            .pace(objects::name(&object.metadata), addresses.len());
-        let names = addresses.iter().map(|it| objects::name(&it.metadata));
+        self.queue.pace(object.name(), addresses.len());
+        let names = addresses.iter().map(|it| it.name());
         Ok(names
             .filter_map(|it| it.parse::<IpAddr>().ok())
             .any(|address| {
@@ -122,7 +122,7 @@ impl Reconcile for ServiceCidrs {
         let Some(mut object) = self.objects.get(key).map(Arc::unwrap_or_clone) else {
             return Ok(());
         };
-        let is_terminating = object.metadata.deletion_timestamp.is_some();
+        let is_terminating = object.is_deleting();
         if is_terminating && self.is_needed(&object).await? {
             self.queue.add_after(key.to_owned(), RECHECK);
             return Ok(self.set_ready(object, false).await?);

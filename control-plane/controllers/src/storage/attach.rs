@@ -17,6 +17,7 @@ use k8s_openapi::api::storage::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, DeleteParams, ListParams, Patch};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Status, storage};
 use pintle_util::sort::Tree;
 use serde_json::json;
@@ -162,7 +163,7 @@ impl AttachDetach {
             "status": {"volumesAttached": (!volumes.is_empty()).then_some(volumes)},
         }));
         self.client
-            .patch::<Node>(None, objects::name(&node.metadata), &patch, Some("status"))
+            .patch::<Node>(None, node.name(), &patch, Some("status"))
             .await
             .map(drop)
             .map_err(shared::stale_if_gone)
@@ -179,7 +180,7 @@ impl AttachDetach {
             (Action::Attach, ..) => self.attach(name, node_name, site).await?,
             (Action::Complete, _, Some(attachment)) => {
                 let patch = Patch::Merge(json!({"status": {"attached": true}}));
-                let name = objects::name(&attachment.metadata);
+                let name = attachment.name();
                 self.client
                     .patch::<VolumeAttachment>(None, name, &patch, Some("status"))
                     .await
@@ -188,10 +189,10 @@ impl AttachDetach {
             (Action::Withdraw, Some(node), _) => self.report(name, node, false).await?,
             (Action::Report, Some(node), Some(attachment)) => {
                 let (key, seen) = (&attachment.metadata, revision_of(Some(attachment)));
-                shared::confirm::<VolumeAttachment>(&self.client, objects::name(key), seen).await?;
+                shared::confirm::<VolumeAttachment>(&self.client, key.name(), seen).await?;
                 self.report(name, node, true).await?;
                 let volume = site.wanted.as_ref();
-                let volume = volume.map_or("", |volume| objects::name(&volume.metadata));
+                let volume = volume.map_or("", |volume| volume.name());
                 for pod in &site.pods {
                     let message = format!("AttachVolume.Attach succeeded for volume {volume:?} ");
                     self.reporter
@@ -206,7 +207,7 @@ impl AttachDetach {
                     ..DeleteParams::default()
                 };
                 self.client
-                    .delete::<VolumeAttachment>(None, objects::name(meta), &params)
+                    .delete::<VolumeAttachment>(None, meta.name(), &params)
                     .await
                     .map_err(shared::stale_if_gone)?;
                 if forced {

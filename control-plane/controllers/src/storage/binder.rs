@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::shared::{self, BY_CLAIM};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::pods;
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::report::Reporter;
-use crate::runtime::{objects, pods};
 
 mod cache;
 mod decide;
@@ -120,7 +120,7 @@ impl Binder {
         users
             .iter()
             .filter(|pod| pods::node_name(pod).is_none() && !pod.has_ended())
-            .map(|pod| objects::name(&pod.metadata).to_owned())
+            .map(|pod| pod.name().to_owned())
             .collect()
     }
 

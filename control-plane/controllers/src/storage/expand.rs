@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pintle_client::Informer;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage;
 
 use super::shared;
@@ -49,7 +50,7 @@ fn notice(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<No
             Some(Notice::normal(claim, "ExternalExpanding", message.into()))
         }
         None => {
-            let name = objects::name(&volume.metadata);
+            let name = volume.name();
             let message =
                 format!("failed to expand volume {name:?}: only CSI volumes can be expanded");
             Some(Notice::warning(claim, "VolumeResizeFailed", message))

@@ -150,7 +150,7 @@ struct Listed {
 impl Listed {
     fn uses(&self, claim: &PersistentVolumeClaim) -> bool {
         let owner = claim.controller().map(|it| &it.uid);
-        let users = self.users.get(objects::name(&claim.metadata));
+        let users = self.users.get(claim.name());
         let mut users = users.into_iter().flatten();
         users.any(|pod| pod.is_none() || pod.as_ref() == owner)
     }
@@ -158,7 +158,7 @@ impl Listed {
 
 /// Whether a pod has been removed but for its finalizers.
 fn is_shut_down(pod: &PodView) -> bool {
-    pods::is_terminating(pod) && pod.metadata.deletion_grace_period_seconds == Some(0)
+    pod.is_deleting() && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
 /// The names of the claims that a pod keeps, each with whether it is ephemeral. An unscheduled pod
@@ -180,7 +180,7 @@ impl Guard for Claims {
     async fn in_use(&self, claim: &PersistentVolumeClaim) -> Result<bool, Status> {
         let meta = &claim.metadata;
         let keeps = |pod: &Arc<PodView>| {
-            shared::uses(pod, claim) && kept_by(pod).any(|(name, _)| name == objects::name(meta))
+            shared::uses(pod, claim) && kept_by(pod).any(|(name, _)| name == meta.name())
         };
         // A cache that is as recent as the claim's deletion has every pod that may have mounted it.
         let is_complete = self.pods.resource_version() >= objects::revision(meta);
@@ -189,7 +189,7 @@ impl Guard for Claims {
         if is_used || is_complete {
             return Ok(is_used);
         }
-        let namespace = objects::namespace(meta);
+        let namespace = meta.namespace();
         let mut listed = self.listed.lock().await;
         if listed.namespace != namespace
             || listed.revision < objects::revision(meta)
@@ -275,7 +275,7 @@ impl Guard for AttributesClasses {
     const FINALIZER: &'static str = ATTRIBUTES_CLASS_PROTECTION;
 
     async fn in_use(&self, class: &VolumeAttributesClass) -> Result<bool, Status> {
-        let name = objects::name(&class.metadata);
+        let name = class.name();
         Ok(self.is_named(name, &self.claims, classes_of_claim).await?
             || self
                 .is_named(name, &self.volumes, classes_of_volume)

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::{Client, Informer, Kind, PodView};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Status, storage};
 
 use crate::runtime::harness::ReconcileError;
@@ -27,8 +28,7 @@ pub(super) fn claim_keys(pod: &PodView) -> Vec<String> {
 /// Whether a pod of the claim's namespace uses it. An ephemeral volume uses only the pod's own claim.
 pub(super) fn uses(pod: &PodView, claim: &PersistentVolumeClaim) -> bool {
     storage::pod_claims(pod).any(|(volume, name)| {
-        name == objects::name(&claim.metadata)
-            && (volume.ephemeral.is_none() || storage::is_for_pod(claim, pod))
+        name == claim.name() && (volume.ephemeral.is_none() || storage::is_for_pod(claim, pod))
     })
 }
 

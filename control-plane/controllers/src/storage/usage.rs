@@ -51,7 +51,7 @@ impl ClaimUsage {
         host.route(&this.pods, &this, |this, event| {
             let (old, new) = objects::sides(event);
             let users = [old, new].map(|pod| pod.filter(|pod| needs_volumes(pod)));
-            let [before, after] = users.map(|pod| pod.map(|pod| objects::uid(&pod.metadata)));
+            let [before, after] = users.map(|pod| pod.map(|pod| pod.uid()));
             if before != after {
                 for key in users.into_iter().flatten().flat_map(shared::claim_keys) {
                     this.queue.add(key);
@@ -67,9 +67,11 @@ impl Reconcile for ClaimUsage {
 
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
         // Other claims belong to the binder, or are about to go.
-        let Some(claim) = self.claims.get(key).filter(|claim| {
-            shared::claim_phase(claim) == "Bound" && claim.metadata.deletion_timestamp.is_none()
-        }) else {
+        let Some(claim) = self
+            .claims
+            .get(key)
+            .filter(|claim| shared::claim_phase(claim) == "Bound" && !claim.is_deleting())
+        else {
             return Ok(());
         };
         let is_user = |pod: &Arc<PodView>| needs_volumes(pod) && shared::uses(pod, &claim);

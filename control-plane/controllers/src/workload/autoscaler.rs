@@ -22,6 +22,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use pintle_client::{
     Client, EventRecorder, Informer, InformerEvent, PodView, from_object, object_key, to_object,
 };
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector::Operator;
 use pintle_kube_types::{GroupVersionResource, LabelSelector, Status};
 use tokio::sync::watch;
@@ -162,7 +163,7 @@ impl Autoscalers {
         let mut report = Report::new(hpa.status.clone().unwrap_or_default(), self.clock.now());
         report.status.observed_generation = hpa.metadata.generation;
         let mut written = None;
-        match self.target(objects::namespace(&hpa.metadata), spec).await {
+        match self.target(hpa.namespace(), spec).await {
             Err(error) => {
                 self.selectors.set(&hpa.metadata, None);
                 report.failed_to_get_scale(&error);
@@ -224,7 +225,7 @@ impl Autoscalers {
         history: &mut History,
         report: &mut Report,
     ) -> Option<Rescale> {
-        let namespace = objects::namespace(&hpa.metadata);
+        let namespace = hpa.namespace();
         let current = target.replicas();
         report.got_scale(current);
         if current == 0 && !is_scaled_to_zero(hpa.status.as_ref()) {
@@ -319,7 +320,7 @@ impl Autoscalers {
     async fn rescale(&self, target: Target, replicas: i32) -> Result<(), Status> {
         let Target { gvr, mut scale } = target;
         let metadata = scale.metadata.clone();
-        let (namespace, name) = (objects::namespace(&metadata), objects::name(&metadata));
+        let (namespace, name) = (metadata.namespace(), metadata.name());
         let mut attempts = 1..ATTEMPTS;
         loop {
             scale.spec.get_or_insert_default().replicas = Some(replicas);
@@ -349,7 +350,7 @@ impl Autoscalers {
                 Err(error) if error.is_conflict() && attempts.next().is_some() => {}
                 result => return result,
             }
-            let (namespace, name) = (metadata.namespace.as_deref(), objects::name(metadata));
+            let (namespace, name) = (metadata.namespace.as_deref(), metadata.name());
             let live = self.client.get::<Hpa>(namespace, name).await?;
             // The status was derived from a stale copy, and would undo that condition.
             if is_scaled_to_zero(live.status.as_ref()) != is_scaled_to_zero(hpa.status.as_ref()) {

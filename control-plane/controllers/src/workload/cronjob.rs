@@ -103,7 +103,7 @@ impl CronJobs {
     /// The CronJob's Jobs, including active ones that the cache does not show yet.
     async fn jobs_of(&self, cron_job: &CronJob) -> Result<Vec<Arc<Job>>, Status> {
         let meta = &cron_job.metadata;
-        let mut jobs = self.jobs.by_owner(objects::uid(meta));
+        let mut jobs = self.jobs.by_owner(meta.uid());
         let cached: HashSet<_> = jobs.iter().map(|job| job.metadata.uid.clone()).collect();
         let active = cron_job
             .status
@@ -124,7 +124,7 @@ impl CronJobs {
             job.metadata.namespace == meta.namespace
                 && job
                     .controller()
-                    .is_some_and(|owner| owner.uid == objects::uid(meta))
+                    .is_some_and(|owner| owner.uid == meta.uid())
         });
         Ok(jobs)
     }
@@ -154,7 +154,7 @@ impl CronJobs {
                     .get_or_insert_default()
                     .push(objects::reference(&job));
                 status.last_schedule_time = Some(Time(time));
-                let message = format!("Created job {}", objects::name(&job.metadata));
+                let message = format!("Created job {}", job.name());
                 self.record(cron_job, "Normal", "SuccessfulCreate", message);
                 Ok(())
             }
@@ -169,7 +169,7 @@ impl CronJobs {
     }
 
     async fn delete(&self, cron_job: &CronJob, job: &Job) -> Result<(), Status> {
-        let (meta, name) = (&job.metadata, objects::name(&job.metadata));
+        let (meta, name) = (&job.metadata, job.name());
         let params = DeleteParams {
             propagation_policy: Some(PropagationPolicy::Background),
             precondition_uid: meta.uid.clone(),

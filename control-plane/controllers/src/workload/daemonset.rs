@@ -125,7 +125,7 @@ impl DaemonSets {
         status.collision_count = nonzero(revisions.collisions).or(status.collision_count);
 
         let plan = plan::plan(Update::of(spec, status.desired_number_scheduled), &slots);
-        let node_name = |node: usize| objects::name(&nodes[node].metadata);
+        let node_name = |node: usize| nodes[node].name();
         let due = plan.delete.iter().filter_map(|&(node, at)| {
             let pod = &placed[node][at];
             let is_replaced = slots[node].fit == Fit::Wanted && pod.has_ended();
@@ -184,7 +184,7 @@ impl Reconcile for DaemonSets {
 
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
         let set = self.sets.get(key);
-        let Some(set) = set.filter(|set| set.metadata.deletion_timestamp.is_none()) else {
+        let Some(set) = set.filter(|set| !set.is_deleting()) else {
             self.control.forget(key);
             self.history.forget(key);
             self.backoff.forget(key);
@@ -206,11 +206,13 @@ fn backoff_slot(set: &ObjectMeta, name: &str, node: Option<&Node>) -> String {
 }
 
 fn selects(set: &DaemonSet, meta: &dyn Meta) -> bool {
-    selector::matches(&set.spec.selector, meta.labels())
+    selector::matches(&set.spec.selector, Some(meta.labels()))
 }
 
 fn hash_of(revision: &ObjectMeta) -> &str {
-    objects::label(revision, REVISION_LABEL).unwrap_or_else(|| objects::name(revision))
+    revision
+        .label(REVISION_LABEL)
+        .unwrap_or_else(|| revision.name())
 }
 
 /// The set's pod, not yet tied to a node.
@@ -237,7 +239,7 @@ fn by_node(
     for pod in claimed {
         // A deleted pod that has finished holds nothing on its node, whatever finalizers keep it.
         if let Some(node) = placement::target(pod)
-            && !(pods::is_terminating(pod) && pod.has_ended())
+            && !(pod.is_deleting() && pod.has_ended())
         {
             targets.entry(node).or_default().push(Arc::clone(pod));
         }
@@ -245,9 +247,7 @@ fn by_node(
     let placed = nodes
         .iter()
         .map(|node| {
-            let mut found = targets
-                .remove(objects::name(&node.metadata))
-                .unwrap_or_default();
+            let mut found = targets.remove(node.name()).unwrap_or_default();
             found.order_by_key(|pod| {
                 let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
                 (
@@ -263,7 +263,7 @@ fn by_node(
     let stranded = targets
         .into_values()
         .flatten()
-        .filter(|pod| pods::node_name(pod).is_none() && !pods::is_terminating(pod));
+        .filter(|pod| pods::node_name(pod).is_none() && !pod.is_deleting());
     (placed, stranded.collect())
 }
 

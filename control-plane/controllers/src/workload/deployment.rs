@@ -133,7 +133,7 @@ impl Deployments {
             return Ok(());
         }
         let owned = self.claim(&deployment).await?;
-        if deployment.metadata.deletion_timestamp.is_some() {
+        if deployment.is_deleting() {
             let sets = classify(&deployment, owned);
             return self.sync_status(&mut deployment, &sets).await;
         }
@@ -192,7 +192,7 @@ impl Deployments {
             };
             if to != current {
                 let step = rolling::Scale {
-                    name: objects::name(&new.metadata).to_owned(),
+                    name: new.name().to_owned(),
                     to,
                 };
                 self.scale(deployment, sets, &step, true).await?;
@@ -220,7 +220,7 @@ impl Deployments {
             .iter()
             .filter(|rs| rolling::spec_replicas(rs) > 0)
             .map(|rs| rolling::Scale {
-                name: objects::name(&rs.metadata).to_owned(),
+                name: rs.name().to_owned(),
                 to: 0,
             })
             .collect();
@@ -238,7 +238,7 @@ impl Deployments {
         }
         if let Some(new) = sets.new.clone() {
             let step = rolling::Scale {
-                name: objects::name(&new.metadata).to_owned(),
+                name: new.name().to_owned(),
                 to: rolling::desired(deployment),
             };
             self.scale(deployment, sets, &step, true).await?;
@@ -262,7 +262,7 @@ impl Deployments {
             rolling::status_replicas(rs) > 0
                 || self
                     .pods
-                    .by_owner(objects::uid(&rs.metadata))
+                    .by_owner(rs.uid())
                     .iter()
                     .any(|pod| !pod.has_ended())
         })
@@ -326,7 +326,7 @@ impl Deployments {
         let unknown = status::find(Some(&status), status::PROGRESSING).is_none();
         let mut write = set_revision(deployment, number);
         if status::progress_deadline(deployment).is_some() && unknown {
-            let message = format!("Found new replica set \"{}\"", objects::name(&rs.metadata));
+            let message = format!("Found new replica set \"{}\"", rs.name());
             self.progress(&mut status, "True", status::FOUND, message);
             write = true;
         }
@@ -349,7 +349,7 @@ impl Deployments {
         next: i64,
     ) -> Result<(), ReconcileError> {
         let (rs, replicas) = build_new(deployment, sets, next)?;
-        let name = objects::name(&rs.metadata).to_owned();
+        let name = rs.name().to_owned();
         let mut status = deployment.status.clone().unwrap_or_default();
         let (created, fresh) = match self.client.create(&rs).await {
             Ok(created) => (created, true),
@@ -413,11 +413,7 @@ impl Deployments {
         step: &rolling::Scale,
         quiet: bool,
     ) -> Result<(), ReconcileError> {
-        let Some(current) = sets
-            .all()
-            .into_iter()
-            .find(|rs| objects::name(&rs.metadata) == step.name)
-        else {
+        let Some(current) = sets.all().into_iter().find(|rs| rs.name() == step.name) else {
             return Ok(());
         };
         let from = rolling::spec_replicas(&current);
@@ -459,11 +455,8 @@ impl Deployments {
         let Some(limit) = limit else {
             return Ok(());
         };
-        let mut candidates: Vec<&Arc<ReplicaSet>> = sets
-            .old
-            .iter()
-            .filter(|rs| rs.metadata.deletion_timestamp.is_none())
-            .collect();
+        let mut candidates: Vec<&Arc<ReplicaSet>> =
+            sets.old.iter().filter(|rs| !rs.is_deleting()).collect();
         let Some(excess) = candidates.len().checked_sub(limit) else {
             return Ok(());
         };
@@ -540,7 +533,7 @@ impl Reconcile for Deployments {
 
 fn selects(deployment: &Deployment, set: &dyn Meta) -> bool {
     let spec = &deployment.spec;
-    !selector::is_empty(&spec.selector) && selector::matches(&spec.selector, set.labels())
+    !selector::is_empty(&spec.selector) && selector::matches(&spec.selector, Some(set.labels()))
 }
 
 fn classify(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Sets {
@@ -560,7 +553,7 @@ fn classify(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Sets {
 fn is_ours(deployment: &Deployment, rs: &ReplicaSet) -> bool {
     let owned = rs
         .controller()
-        .is_some_and(|owner| owner.uid == objects::uid(&deployment.metadata));
+        .is_some_and(|owner| owner.uid == deployment.uid());
     let has = rs.spec.template.as_ref();
     owned && has.is_some_and(|has| template::equal(&deployment.spec.template, has))
 }
@@ -590,7 +583,7 @@ fn build_new(
         .and_then(|meta| meta.labels.clone());
     let mut rs = ReplicaSet {
         metadata: ObjectMeta {
-            name: Some(format!("{}-{hash}", objects::name(&deployment.metadata))),
+            name: Some(format!("{}-{hash}", deployment.name())),
             namespace: deployment.metadata.namespace.clone(),
             labels,
             owner_references: Some(vec![owner::controller_reference(deployment)]),

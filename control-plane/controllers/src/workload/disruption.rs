@@ -148,9 +148,9 @@ impl Disruption {
                 "MultiplePodDisruptionBudgets",
                 format!(
                     "Pod {:?}/{:?} matches multiple PodDisruptionBudgets.  Chose {:?} arbitrarily.",
-                    objects::namespace(&pod.metadata),
-                    objects::name(&pod.metadata),
-                    objects::name(&first.metadata),
+                    pod.namespace(),
+                    pod.name(),
+                    first.name(),
                 ),
             );
         }
@@ -176,14 +176,14 @@ impl Disruption {
 
     /// Queues the budgets of a workload's pods, or those of its namespace if these are fewer than its pods.
     fn on_scale(&self, workload: &impl Meta) {
-        let namespace = objects::namespace(workload);
+        let namespace = workload.namespace();
         let in_namespace = selection::count(&self.budgets, namespace);
         if in_namespace == 0 {
             return;
         }
-        let mut pods = self.pods.by_owner(objects::uid(workload));
-        for set in self.sets.by_owner(objects::uid(workload)) {
-            pods.extend(self.pods.by_owner(objects::uid(&set.metadata)));
+        let mut pods = self.pods.by_owner(workload.uid());
+        for set in self.sets.by_owner(workload.uid()) {
+            pods.extend(self.pods.by_owner(set.uid()));
         }
         let budgets = if in_namespace <= pods.len() {
             self.budgets.list_namespace(namespace)
@@ -208,16 +208,16 @@ impl Disruption {
         let (mut unmanaged, mut owners) = (Vec::new(), HashSet::new());
         for pod in covered {
             let Some(owner) = pod.controller() else {
-                unmanaged.push(objects::name(&pod.metadata).to_owned());
+                unmanaged.push(pod.name().to_owned());
                 continue;
             };
             if scales.contains_key(&owner.uid) || !owners.insert(&owner.uid) {
                 continue;
             }
-            let namespace = objects::namespace(&pod.metadata);
+            let namespace = pod.namespace();
             let (uid, scale) = self.scale_of(namespace, owner).await?.ok_or_else(|| {
                 FiguresError::NoController {
-                    pod: objects::name(&pod.metadata).to_owned(),
+                    pod: pod.name().to_owned(),
                 }
             })?;
             scales.insert(uid, scale);
@@ -233,8 +233,7 @@ impl Disruption {
         now: Timestamp,
     ) -> Result<(Figures, Option<Duration>), FiguresError> {
         let required = budget.required_labels().into_iter().flatten();
-        let mut covered =
-            selection::pods(&self.pods, objects::namespace(&budget.metadata), required);
+        let mut covered = selection::pods(&self.pods, budget.namespace(), required);
         self.queue.pace(object_key(&budget.metadata), covered.len());
         covered.retain(|pod| figures::covers(budget, pod));
         let about = |type_: &str, reason: &str, message: String| {
@@ -265,14 +264,14 @@ impl Disruption {
             (count, figures::desired(budget, count))
         };
         let (disrupted, again) = figures::still_disrupted(budget, &covered, now, |pod| {
-            let namespace = objects::namespace(&budget.metadata);
+            let namespace = budget.namespace();
             self.recorder.record(
                 objects::reference(pod),
                 "Warning",
                 "NotDeleted",
                 format!(
                     "Pod was expected by PDB {namespace}/{} to be deleted but it wasn't",
-                    objects::name(&budget.metadata)
+                    budget.name()
                 ),
             );
         });
@@ -371,7 +370,7 @@ fn stale_in(pod: &PodView, now: Timestamp) -> Option<Duration> {
     // The node's agent takes its time between saying so and the end.
     if target.status != "True"
         || target.reason.as_deref() == Some("TerminationByKubelet")
-        || pods::is_terminating(pod)
+        || pod.is_deleting()
         || pod.has_ended()
     {
         return None;

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use pintle_client::{Client, Informer, PodView, object_key};
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Status, hash, selector};
 use pintle_util::sort::Order as _;
 use serde_json::json;
@@ -172,7 +173,7 @@ impl History {
         match self.client.create(revision).await {
             Err(error) if error.is_already_exists() => {
                 self.client
-                    .get(meta.namespace.as_deref(), objects::name(meta))
+                    .get(meta.namespace.as_deref(), meta.name())
                     .await
             }
             result => result,
@@ -181,7 +182,7 @@ impl History {
 
     fn wrote(&self, owner: &Owner<'_>, revision: ControllerRevision) -> Arc<ControllerRevision> {
         let meta = &revision.metadata;
-        let uid = objects::uid(meta).to_owned();
+        let uid = meta.uid().to_owned();
         self.written
             .created(&owner.key, object_key(meta), uid, objects::revision(meta));
         Arc::new(revision)
@@ -226,7 +227,7 @@ pub(crate) fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSp
 
 /// Whether the pod's [`REVISION_LABEL`] is `revision`.
 pub(crate) fn is_at(pod: &PodView, revision: &str) -> bool {
-    objects::label(&pod.metadata, REVISION_LABEL) == Some(revision)
+    pod.label(REVISION_LABEL) == Some(revision)
 }
 
 fn labels(template: &PodTemplateSpec) -> Option<&selector::Labels> {

@@ -106,7 +106,7 @@ impl Jobs {
         }
         // The cached status may lack a pod whose finalizer the pod cache already shows as removed.
         let (client, meta) = (&self.control.client, &cached.metadata);
-        let job = live(client, meta, objects::name(meta), objects::uid(meta)).await?;
+        let job = live(client, meta, meta.name(), meta.uid()).await?;
         let Some(job) = job.filter(|job| is_managed(job)) else {
             return Ok(());
         };
@@ -198,10 +198,7 @@ impl Jobs {
         let selector =
             LabelSelector::from_typed(spec.selector.as_ref()).map_err(Status::internal_error)?;
         let params = ListParams::default().labels(selector.to_string());
-        let (namespace, uid) = (
-            job.metadata.namespace.as_deref(),
-            objects::uid(&job.metadata),
-        );
+        let (namespace, uid) = (job.metadata.namespace.as_deref(), job.uid());
         let (stored, revision) = self
             .control
             .client
@@ -254,8 +251,8 @@ pub(super) async fn live(
     name: &str,
     uid: &str,
 ) -> Result<Option<Box<Job>>, Status> {
-    match client.get::<Job>(neighbor.namespace(), name).await {
-        Ok(job) if objects::uid(&job.metadata) == uid => Ok(Some(Box::new(job))),
+    match client.get::<Job>(Some(neighbor.namespace()), name).await {
+        Ok(job) if job.uid() == uid => Ok(Some(Box::new(job))),
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(None),
     }
@@ -280,5 +277,5 @@ fn is_managed(job: &Job) -> bool {
 
 fn selects(job: &Job, pod: &dyn Meta) -> bool {
     let wanted = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    wanted.is_some_and(|wanted| selector::matches(wanted, pod.labels()))
+    wanted.is_some_and(|wanted| selector::matches(wanted, Some(pod.labels())))
 }

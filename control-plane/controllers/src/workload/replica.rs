@@ -35,7 +35,7 @@ pub(super) struct Replica {
 
 impl Replica {
     pub(super) fn of(pod: &PodView, newest: &str, min_ready: i32, now: Timestamp) -> Self {
-        let state = if pods::is_terminating(pod) {
+        let state = if pod.is_deleting() {
             State::Terminating
         } else if pod.has_ended() {
             State::Finished

@@ -17,9 +17,9 @@ use crate::runtime::adoption::Owner;
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::pod_control::{BURST, PodControl, new_pod};
+use crate::runtime::pods;
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::throttle::{Backlog, Batch, Throttle};
-use crate::runtime::{objects, pods};
 
 mod kinds;
 mod ranking;
@@ -128,7 +128,7 @@ impl<K: Replicated> Replicas<K> {
 
     /// The pods of all replica sets that have the same controller as this one.
     fn related_pods(&self, set: &ObjectMeta) -> Vec<Arc<PodView>> {
-        let pods_of = |set: &ObjectMeta| self.control.pods.by_owner(objects::uid(set));
+        let pods_of = |set: &ObjectMeta| self.control.pods.by_owner(set.uid());
         match set.controller() {
             Some(owner) => self
                 .sets
@@ -150,9 +150,7 @@ impl<K: Replicated> Replicas<K> {
             result => return result.map(drop),
         }
         // Once more on the live object: counting again would give the same counts.
-        let live: K = client
-            .get(meta.namespace.as_deref(), objects::name(meta))
-            .await?;
+        let live: K = client.get(meta.namespace.as_deref(), meta.name()).await?;
         if live.metadata().uid == meta.uid
             && let Some(changed) = live.with_status(next)
         {

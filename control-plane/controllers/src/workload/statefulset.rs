@@ -20,7 +20,7 @@ use pintle_client::pod::PodMeta;
 use pintle_client::{Informer, InformerEvent, Patch, PodView};
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::access::prelude::*;
-use pintle_kube_types::storage::{RESTORED_REVISION, annotation};
+use pintle_kube_types::storage::RESTORED_REVISION;
 use pintle_kube_types::{Status, selector};
 use pintle_util::sort::CollectTree as _;
 use serde_json::json;
@@ -116,8 +116,7 @@ impl StatefulSets {
     async fn sync(&self, set: &StatefulSet, spec: &StatefulSetSpec) -> Result<(), ReconcileError> {
         let owner = Owner::of(set);
         let is_member = |pod: &PodView| {
-            let named = identity(&pod.metadata)
-                .is_some_and(|(name, _)| name == objects::name(&set.metadata));
+            let named = identity(&pod.metadata).is_some_and(|(name, _)| name == set.name());
             Some(named && selects(set, &pod.metadata))
         };
         let claimed = self.control.claim(&owner, &is_member, None).await?;
@@ -127,8 +126,7 @@ impl StatefulSets {
             None
         } else {
             if status.current_revision.is_none() {
-                status.current_revision =
-                    annotation(&set.metadata, RESTORED_REVISION).map(str::to_owned);
+                status.current_revision = set.annotation(RESTORED_REVISION).map(str::to_owned);
             }
             if let Some(name) = &status.current_revision {
                 self.history.check_cached(&owner, name).await?;
@@ -223,9 +221,9 @@ impl StatefulSets {
             let pod = &set.pods[&ordinal];
             if pod.has_ended()
                 && set.goal.ordinals.contains(&ordinal)
-                && let Some(wait) =
-                    self.backoff
-                        .delay(&set.owner.key, objects::name(&pod.metadata), Instant::now())
+                && let Some(wait) = self
+                    .backoff
+                    .delay(&set.owner.key, pod.name(), Instant::now())
             {
                 self.queue.add_after(set.owner.key.clone(), wait);
             } else {
@@ -244,7 +242,7 @@ impl StatefulSets {
                 || set
                     .pods
                     .values()
-                    .any(|pod| history::is_at(pod, objects::name(revision)))
+                    .any(|pod| history::is_at(pod, revision.name()))
         };
         self.history
             .truncate(revisions, set.spec.revision_history_limit, &in_use)
@@ -272,10 +270,8 @@ impl StatefulSets {
 
     /// Services select single pods by these labels, which an adopted or edited pod may lack.
     async fn restore_labels(&self, ordinal: usize, pod: &PodMeta) -> Result<(), Status> {
-        let (name, index) = (objects::name(pod), ordinal.to_string());
-        if objects::label(pod, NAME_LABEL) == Some(name)
-            && objects::label(pod, INDEX_LABEL) == Some(index.as_str())
-        {
+        let (name, index) = (pod.name(), ordinal.to_string());
+        if pod.label(NAME_LABEL) == Some(name) && pod.label(INDEX_LABEL) == Some(index.as_str()) {
             return Ok(());
         }
         let labels = json!({NAME_LABEL: name, INDEX_LABEL: index});
@@ -312,7 +308,7 @@ impl Reconcile for StatefulSets {
 
 impl Observed<'_> {
     fn new_member(&self, ordinal: usize, revision: &ControllerRevision) -> Result<Pod, Status> {
-        let revision_name = objects::name(&revision.metadata);
+        let revision_name = revision.name();
         let template = history::template_of(revision).ok_or_else(|| {
             Status::bad_request(format!(
                 "invalid ControllerRevision {revision_name}: expected a pod template"
@@ -349,7 +345,7 @@ impl Observed<'_> {
         let at = |revision: Option<&str>| {
             let revision = revision?;
             nonzero(count(self.pods.values().filter(|pod| {
-                !pods::is_terminating(pod) && history::is_at(pod, revision)
+                !pod.is_deleting() && history::is_at(pod, revision)
             })))
         };
         status.observed_generation = self.owner.meta.generation;
@@ -362,12 +358,12 @@ impl Observed<'_> {
 }
 
 fn selects(set: &StatefulSet, meta: &dyn Meta) -> bool {
-    selector::matches(&set.spec.selector, meta.labels())
+    selector::matches(&set.spec.selector, Some(meta.labels()))
 }
 
 /// The set and the ordinal in a pod's name. `web-01` has none: it would be a second `web-1`.
 fn identity(pod: &impl Meta) -> Option<(&str, usize)> {
-    let (set, digits) = objects::name(pod).rsplit_once('-')?;
+    let (set, digits) = pod.name().rsplit_once('-')?;
     let ordinal = digits.parse().ok()?;
     (digits == "0" || !digits.starts_with('0')).then_some((set, ordinal))
 }

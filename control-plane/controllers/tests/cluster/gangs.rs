@@ -12,6 +12,7 @@ use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use pintle_api::storage::fence::Fence;
 use pintle_client::{DeleteParams, Patch};
 use pintle_kube_types::Object;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::job::finished;
 use pintle_kube_types::scheduling::{
     GANG_ANNOTATION, INITIALLY_SCHEDULED, QUEUE_LABEL, QUEUES, SCHEDULED, queue_name,
@@ -34,7 +35,7 @@ fn bound(cluster: &Cluster, app: &str) -> Vec<String> {
     let pods = cluster.all::<Pod>().into_iter().filter(|pod| {
         pod.metadata.labels.as_ref().unwrap()["app"] == app
             && pod.spec.as_ref().unwrap().node_name.is_some()
-            && pod.metadata.deletion_timestamp.is_none()
+            && !pod.is_deleting()
             && pod.status.as_ref().unwrap().phase.as_deref() != Some("Succeeded")
     });
     pods.filter_map(|pod| pod.metadata.name.clone()).collect()

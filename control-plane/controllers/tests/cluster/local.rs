@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{
     self, IS_DEFAULT_CLASS, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_FINALIZER, SELECTED_NODE,
 };
@@ -156,7 +157,7 @@ async fn a_volume_from_an_export_keeps_its_data_until_this_cluster_has_bound_it(
     let is = |phase: &str, is_deleted: bool| {
         cluster.get::<PersistentVolume>("pvc-1").is_some_and(|it| {
             it.status.as_ref().unwrap().phase.as_deref() == Some(phase)
-                && it.metadata.deletion_timestamp.is_some() == is_deleted
+                && it.is_deleting() == is_deleted
         })
     };
     until_event(&cluster, "VolumeFailedDelete", "remove spec.claimRef.uid").await;
@@ -209,7 +210,7 @@ async fn what_a_directory_cannot_provide_is_refused() {
     cluster.create::<PersistentVolumeClaim>(stray).await;
     let is_rescheduled = || {
         let claim = cluster.get::<PersistentVolumeClaim>("default/stray");
-        claim.is_some_and(|claim| storage::annotation(&claim.metadata, SELECTED_NODE).is_none())
+        claim.is_some_and(|claim| claim.annotation(SELECTED_NODE).is_none())
     };
     cluster.until("no selected node", is_rescheduled).await;
     assert!(cluster.all::<PersistentVolume>().is_empty());

@@ -35,6 +35,7 @@ use pintle_client::{
 };
 use pintle_controllers::{ControllersConfig, NodeLife};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use pintle_proto::node::open_stream::Target;
 use pintle_scheduler::SchedulerConfig;
 use pintle_store::Store;
@@ -501,7 +502,7 @@ async fn attend(client: &Client, pod: &Pod) {
         pod.metadata.namespace.as_deref(),
         pod.metadata.name.as_deref().unwrap(),
     );
-    if pod.metadata.deletion_timestamp.is_some() {
+    if pod.is_deleting() {
         let now = DeleteParams {
             grace_period_seconds: Some(0),
             precondition_uid: pod.metadata.uid.clone(),

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Endpoints, Node, Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pintle_client::Patch;
 use pintle_controllers::NodeLife;
+use pintle_kube_types::access::prelude::*;
 use serde_json::{Value, json};
 
 use super::Cluster;
@@ -189,7 +190,7 @@ async fn the_pods_of_a_lost_node_are_replaced_and_end_when_it_returns() {
             cluster.readiness("node2").0 == "Unknown"
                 && cluster.taints("node2") == both(["NoSchedule", "NoExecute"])
                 && cluster.pods_on("node2").iter().all(|pod| {
-                    pod.metadata.deletion_timestamp.is_some()
+                    pod.is_deleting()
                         && says(pod, "Ready", "False", "")
                         && says(pod, "DisruptionTarget", "True", "DeletionByTaintManager")
                 })
@@ -273,10 +274,7 @@ async fn nothing_is_evicted_while_every_node_is_silent() {
         })
         .await;
     assert!(
-        cluster
-            .all::<Pod>()
-            .iter()
-            .all(|pod| pod.metadata.deletion_timestamp.is_none()),
+        cluster.all::<Pod>().iter().all(|pod| !pod.is_deleting()),
         "{}",
         cluster.dump()
     );
@@ -290,10 +288,7 @@ async fn what_is_left_of_nodes_that_will_not_return_is_removed() {
     cluster.alive.lock().unwrap().remove("node2");
     cluster
         .until("pods that wait for their node", || {
-            cluster
-                .pods_on("node2")
-                .iter()
-                .all(|pod| pod.metadata.deletion_timestamp.is_some())
+            cluster.pods_on("node2").iter().all(|pod| pod.is_deleting())
         })
         .await;
     let out = json!({"spec": {"taints": [{

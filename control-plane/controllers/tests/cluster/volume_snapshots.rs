@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::{PersistentVolume as Volume, PersistentVolumeClaim as Claim};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::snapshot::{self, COPY_BYTES, COPY_ERROR, COPY_METHOD, COPY_TIME, GROUP};
 use pintle_kube_types::storage::{self, LOCAL_DISK, LOCAL_DRIVER};
 use pintle_kube_types::{GroupVersionResource as Resource, Object, time};
@@ -130,14 +131,7 @@ async fn populate(cluster: &Cluster, source: &str) -> String {
 }
 
 async fn until_reclaimed(cluster: &Cluster, volume: &str) {
-    let is_deleted = || {
-        cluster
-            .get::<Volume>(volume)
-            .unwrap()
-            .metadata
-            .deletion_timestamp
-            .is_some()
-    };
+    let is_deleted = || cluster.get::<Volume>(volume).unwrap().is_deleting();
     cluster.until("the volume's deletion", is_deleted).await;
 }
 

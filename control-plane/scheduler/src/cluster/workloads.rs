@@ -27,7 +27,7 @@ fn bucket(namespace: &str, (key, value): (&String, &String)) -> u64 {
 }
 
 fn buckets(service: &Service) -> impl Iterator<Item = u64> {
-    let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = service.namespace();
     selector(service).map(move |label| bucket(namespace, label))
 }
 

@@ -10,6 +10,7 @@ use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice,
 };
 use pintle_client::{PodView, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::{self, is_for_pod};
 use pintle_reason as reason;
 use pintle_util::sort::CollectTree as _;
@@ -59,7 +60,7 @@ pub(super) struct Plan {
 
 impl Plan {
     fn namespace(&self) -> &str {
-        self.pod.metadata.namespace.as_deref().unwrap_or_default()
+        self.pod.namespace()
     }
 }
 
@@ -78,10 +79,6 @@ pub(super) struct Cache {
     compiler: RefCell<Compiler>,
     /// The keys of the claims whose next version a rejected pod waits for.
     missing: RefCell<HashSet<String>>,
-}
-
-fn name_of(node: &Node) -> &str {
-    node.metadata.name.as_deref().unwrap_or_default()
 }
 
 fn unresolvable(reason: impl Into<String>) -> Rejection {
@@ -310,7 +307,7 @@ impl Cache {
     ) -> T {
         let mut changes: Vec<_> = taken.iter().map(|it| (it, 1)).collect();
         if self.foresight {
-            let keys = self.departures.claims(name_of(node)).into_iter();
+            let keys = self.departures.claims(node.name()).into_iter();
             let claims = keys
                 .filter(|key| !plan.keys.contains(*key))
                 .filter_map(|key| self.ledger.get(key))
@@ -355,7 +352,7 @@ impl Cache {
         self.on_node(plan, node, taken, |slices| {
             let solution = search::solve(&needs.demand, slices, meter)?;
             let claims = needs.demand.claims.iter().enumerate();
-            let allocation = |index| solution.allocation(index, name_of(node));
+            let allocation = |index| solution.allocation(index, node.name());
             Ok(claims
                 .map(|(index, claim)| (object_key(&claim.metadata), allocation(index)))
                 .collect_tree())

@@ -8,6 +8,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use pintle_cel::device::{Selector, SelectorError};
 use pintle_kube_types::Quantity;
+use pintle_kube_types::access::prelude::*;
 use pintle_reason::{CANNOT_ALLOCATE, CLASS_SELECTOR};
 use pintle_util::sort::CollectTree as _;
 
@@ -112,7 +113,7 @@ impl Choice {
 
     /// Says `what` of one of [`Self::selectors`].
     pub(super) fn blame(&self, index: usize, what: &str) -> String {
-        let class = self.class.metadata.name.as_deref().unwrap_or_default();
+        let class = self.class.name();
         let what = format!("{what} ({})", self.selectors[index].source);
         match index.checked_sub(class_selectors(&self.class).count()) {
             Some(index) => format!("selector {index} of the request {what}"),

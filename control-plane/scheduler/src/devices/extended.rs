@@ -139,8 +139,8 @@ pub(super) fn claim(
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),
-        name: pod.metadata.name.clone().unwrap_or_default(),
-        uid: pod.metadata.uid.clone().unwrap_or_default(),
+        name: pod.name().to_owned(),
+        uid: pod.uid().to_owned(),
         controller: Some(true),
         block_owner_deletion: None,
     };

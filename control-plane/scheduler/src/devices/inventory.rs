@@ -11,6 +11,7 @@ use k8s_openapi::api::resource::v1::{
     AllocationResult, Device, DeviceAttribute, DeviceRequestAllocationResult, DeviceTaint,
     DeviceTaintRule, ResourceSlice,
 };
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::{selects_device, selects_pool};
 use pintle_kube_types::{Quantity, placement};
 use pintle_util::sort::Order as _;
@@ -53,7 +54,7 @@ fn node_of(slice: &ResourceSlice) -> &str {
 }
 
 pub(super) fn selects(selector: &NodeSelector, node: &Node) -> bool {
-    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let name = node.name();
     let mut terms = selector.node_selector_terms.iter();
     terms.any(|term| placement::term(term, name, node.metadata.labels.as_ref()))
 }
@@ -324,7 +325,7 @@ impl Inventory {
     /// A slice's driver, pool name and node are immutable. Follow it with [`Self::refresh`].
     pub(super) fn set(&mut self, slice: &Arc<ResourceSlice>, exists: bool) {
         let key = (slice.spec.driver.clone(), slice.spec.pool.name.clone());
-        let name = slice.metadata.name.clone().unwrap_or_default();
+        let name = slice.name().to_owned();
         let pool = self.pools.entry(key.clone()).or_default();
         if let Some(old) = pool.slices.remove(&name)
             && let Some(listed) = self.listed.get_mut(node_of(&old))
@@ -343,7 +344,7 @@ impl Inventory {
 
     /// Follow it with [`Self::refresh`].
     pub(super) fn set_rule(&mut self, rule: &Arc<DeviceTaintRule>, exists: bool) {
-        let name = rule.metadata.name.clone().unwrap_or_default();
+        let name = rule.name().to_owned();
         let new = (exists && bars(&rule.spec.taint)).then_some(rule);
         let old = self.rules.remove(&name);
         self.rules.extend(new.map(|rule| (name, Arc::clone(rule))));

@@ -19,6 +19,7 @@ use k8s_openapi::api::resource::v1::{
     AllocationResult, ResourceClaim, ResourceClaimConsumerReference as Reference,
 };
 use pintle_client::object_key;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::{FINALIZER, MAX_CONSUMERS, is_for_pod};
 use pintle_util::sort::CollectTree as _;
 use tokio::sync::oneshot;
@@ -167,7 +168,7 @@ impl Claim {
     pub(super) fn refusal(&self, uid: &str) -> Option<&'static str> {
         let consumers = reserved_for(&self.object).len() + self.joining().count();
         let is_discarded = (self.outstanding.iter()).any(|it| it.verb == Verb::Delete);
-        if self.object.metadata.deletion_timestamp.is_some() || is_discarded {
+        if self.object.is_deleting() || is_discarded {
             Some("is being deleted")
         } else if self.is_releasing() {
             Some("is being released")

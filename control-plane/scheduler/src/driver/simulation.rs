@@ -225,7 +225,7 @@ impl Simulation for Snapshot {
     }
 
     fn remove(&mut self, pod: &Pod) {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         if let Some((pod, _)) = self.cluster.remove_pod(uid) {
             self.cluster.unreserve(&pod);
         }

@@ -11,6 +11,7 @@ use foldhash::HashMap;
 use futures_util::future::try_join_all;
 use pintle_client::{Client, PodView};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::prelude::*;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -101,7 +102,7 @@ impl Writer {
             Input::PodDeleted(pod) => pod,
             _ => return,
         };
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         self.reports.remove(uid);
     }
 

@@ -63,7 +63,7 @@ impl Framework {
         match input {
             Input::Scoring(scoring) => cluster.set_scoring(scoring),
             Input::Node(node) => {
-                let name = node.metadata.name.clone().unwrap_or_default();
+                let name = node.name().to_owned();
                 let changed = cluster.set_node(&name, Some(node));
                 self.changes.extend(changed.then_some(Change::Node));
             }
@@ -72,7 +72,7 @@ impl Framework {
                 self.changes.extend(changed.then_some(Change::Node));
             }
             Input::Pod(pod) => self.set_pod(pod, policy.as_deref_mut()),
-            Input::PodDeleted(pod) => self.forget(pod.metadata.uid.as_deref().unwrap_or_default()),
+            Input::PodDeleted(pod) => self.forget(pod.uid()),
             Input::Namespace { name, labels } => {
                 let changed = cluster.set_namespace(&name, labels);
                 self.changes.extend(changed.then_some(Change::Namespace));
@@ -108,13 +108,13 @@ impl Framework {
             let name = spec.scheduler_name.as_deref();
             name.unwrap_or(crate::DEFAULT_NAME) == self.name
                 && spec.scheduling_gates.as_ref().is_none_or(Vec::is_empty)
-                && pod.metadata.deletion_timestamp.is_none()
+                && !pod.is_deleting()
                 && !crate::pod::awaits_claims(pod)
         })
     }
 
     fn set_pod(&mut self, pod: Arc<PodView>, policy: MaybePolicy<'_>) {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let status = pod.status.as_ref();
         if pod.has_ended() {
             return self.forget(uid);
@@ -200,7 +200,7 @@ impl Framework {
 
     fn bind_failed(&mut self, pod: Arc<PodView>, error: String, policy: MaybePolicy<'_>) {
         // The pod may have been bound or deleted all the same.
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         let is_assumed = |it: &Self| {
             let placed = it.cluster.pod(uid);
             placed.is_some_and(|(pod, _)| pod.node_name().is_none())

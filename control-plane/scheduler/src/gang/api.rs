@@ -88,10 +88,9 @@ impl Live {
                 .as_ref()
                 .and_then(|it| it.restart_policy.as_deref());
             // A pod that is stopped and exits with 0 has this phase too, but is replaced.
-            let was_stopped =
-                pod.metadata.deletion_timestamp.is_some() || restart == Some("Always");
+            let was_stopped = pod.is_deleting() || restart == Some("Always");
             let group = group_name(pod).filter(|_| phase == Some("Succeeded") && !was_stopped);
-            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            let namespace = pod.namespace();
             Vec::from_iter(group.map(|name| format!("{namespace}/{name}")))
         });
         client
@@ -260,7 +259,7 @@ async fn send(client: &Client, recorder: &EventRecorder, write: Write) -> Result
         ]);
     }
     let patch = Patch::Strategic(patch);
-    let name = meta.name.as_deref().unwrap_or_default();
+    let name = meta.name();
     client
         .patch::<PodGroup>(meta.namespace.as_deref(), name, &patch, Some("status"))
         .await?;

@@ -180,11 +180,7 @@ impl Batch {
         if group.progress.is_due(min_count) {
             let mut succeeded = self.api.succeeded(key);
             // The informer is ahead of the events: such a pod still counts as active.
-            succeeded.retain(|pod| {
-                !self
-                    .pods
-                    .contains_key(pod.metadata.uid.as_deref().unwrap_or_default())
-            });
+            succeeded.retain(|pod| !self.pods.contains_key(pod.uid()));
             group.progress.count(&succeeded, &self.api.jobs(key));
             if std::mem::take(&mut group.inherited) && group.members().any(|pod| finishes(pod)) {
                 // If its last leader called it complete, the members that it lacks may have succeeded.

@@ -29,12 +29,8 @@ pub(super) fn check(group: &PodGroup) -> Result<(), Newer> {
     stored(group).map_or(Ok(()), |it| GANG_PROGRESS.check_json(it.as_bytes()))
 }
 
-fn uid(pod: &PodView) -> &str {
-    pod.metadata.uid.as_deref().unwrap_or_default()
-}
-
 fn owner(pod: &PodView) -> &str {
-    pod.controller().map_or(uid(pod), |it| &it.uid)
+    pod.controller().map_or(pod.uid(), |it| &it.uid)
 }
 
 #[derive(Debug, Default)]
@@ -135,7 +131,7 @@ impl Progress {
         for pod in succeeded {
             let (existing, new) = counts.entry(owner(pod)).or_default();
             *existing += 1;
-            *new += usize::from(self.seen.as_ref().is_some_and(|it| !it.contains(uid(pod))));
+            *new += usize::from(self.seen.as_ref().is_some_and(|it| !it.contains(pod.uid())));
         }
         for (job, finished) in jobs {
             let count = counts.entry(job).or_default();
@@ -148,7 +144,7 @@ impl Progress {
                 self.succeeded += more;
             }
         }
-        self.seen = Some(succeeded.iter().map(|pod| uid(pod).to_owned()).collect());
+        self.seen = Some(succeeded.iter().map(|pod| pod.uid().to_owned()).collect());
     }
 
     /// Drops owners that have left, once their pods are counted.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, EventRecorder, Informer, Kind};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage;
 use tokio::sync::watch;
 
@@ -51,7 +52,7 @@ impl Binder {
                 written.push(Box::pin(self.write(pending)).await?);
             }
             for (pending, written) in claims.iter_mut().zip(written) {
-                let name = pending.claim.metadata.name.clone().unwrap_or_default();
+                let name = pending.claim.name().to_owned();
                 let mut bound = std::pin::pin!(self.wait(pending, written));
                 if let Ok(result) = tokio::time::timeout(REPORT_AFTER, &mut bound).await {
                     result?;
@@ -115,7 +116,7 @@ impl Binder {
                 Err(error) => return Err(error.to_string()),
             }
             let metadata = object.metadata();
-            let name = metadata.name.as_deref().unwrap_or_default();
+            let name = metadata.name();
             let read = self.client.get(metadata.namespace.as_deref(), name).await;
             object = read.map_err(|error| error.to_string())?;
         }
@@ -123,11 +124,11 @@ impl Binder {
     }
 
     fn is_bound(&self, pending: &Pending, written: u64) -> Result<bool, String> {
-        let name = pending.claim.metadata.name.as_deref().unwrap_or_default();
+        let name = pending.claim.name();
         let claim = self.claims.get(&pending.key);
         let claim = claim.filter(|it| it.metadata.uid == pending.claim.metadata.uid);
         let claim = claim.ok_or_else(|| format!("persistentvolumeclaim {name:?} not found"))?;
-        if claim.metadata.deletion_timestamp.is_some() {
+        if claim.is_deleting() {
             return Err(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
         let node = self.node.name.as_deref().unwrap_or_default();
@@ -145,8 +146,7 @@ impl Binder {
             // A provisioner removes the annotation to ask for another node.
             Some(Choice::Provision(_))
                 if revision(&claim.metadata) >= written
-                    && storage::annotation(&claim.metadata, storage::SELECTED_NODE)
-                        != Some(node) =>
+                    && claim.annotation(storage::SELECTED_NODE) != Some(node) =>
             {
                 Err(format!("provisioning failed for PVC {name:?}"))
             }
@@ -167,9 +167,9 @@ fn select_node(
     claim: &PersistentVolumeClaim,
     node: &str,
 ) -> Result<bool, String> {
-    let selected = storage::annotation(&now.metadata, storage::SELECTED_NODE);
+    let selected = now.annotation(storage::SELECTED_NODE);
     if now.metadata.uid != claim.metadata.uid || selected.is_some_and(|it| it != node) {
-        let name = claim.metadata.name.as_deref().unwrap_or_default();
+        let name = claim.name();
         return Err(format!("persistentvolumeclaim {name:?} has changed"));
     }
     if selected.is_some() || storage::volume_name(now).is_some() {
@@ -185,7 +185,7 @@ fn reserve(volume: &mut PersistentVolume, claim: &PersistentVolumeClaim) -> Resu
         return Ok(false);
     }
     if !storage::is_candidate(volume, claim) {
-        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        let name = volume.name();
         return Err(format!("persistentvolume {name:?} is no longer available"));
     }
     volume.spec.get_or_insert_default().claim_ref = Some(ObjectReference {

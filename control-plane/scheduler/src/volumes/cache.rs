@@ -9,6 +9,7 @@ use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{LabelSelector, Quantity, storage};
 
 use super::disks::Disks;
@@ -157,7 +158,7 @@ pub(super) fn reserved_for(volume: &PersistentVolume) -> Option<String> {
 }
 
 pub(super) fn claim_key(pod: &PodView, claim: &str) -> String {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.namespace();
     format!("{namespace}/{claim}")
 }
 
@@ -170,7 +171,7 @@ pub(super) fn iscsi_targets(pod: &PodView) -> impl Iterator<Item = (&str, bool)>
 
 /// The volume of a claim whose binding is complete.
 pub(super) fn bound_volume(claim: &PersistentVolumeClaim) -> Option<&str> {
-    storage::annotation(&claim.metadata, storage::BIND_COMPLETED)?;
+    claim.annotation(storage::BIND_COMPLETED)?;
     storage::volume_name(claim)
 }
 
@@ -271,7 +272,7 @@ impl Cache {
         let reservation = self.claims.get(key).and_then(|claim| {
             let node = match self.assumed(key) {
                 Some(Choice::Provision(node)) => node.as_str(),
-                _ => storage::annotation(&claim.metadata, storage::SELECTED_NODE)?,
+                _ => claim.annotation(storage::SELECTED_NODE)?,
             };
             let class = self.classes.get(storage::claim_class(claim)?)?;
             let volume = storage::local_volume_name(claim);
@@ -350,7 +351,7 @@ impl Cache {
     }
 
     pub(super) fn unreserve(&mut self, pod: &PodView) {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.uid();
         for (_, claim) in storage::pod_claims(pod) {
             let key = claim_key(pod, &claim);
             if let Entry::Occupied(mut assumption) = self.assumptions.entry(key.clone()) {

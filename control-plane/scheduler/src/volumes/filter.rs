@@ -6,6 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIStorageCapacity};
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::volume_move::holds_pods;
 use pintle_kube_types::{Quantity, snapshot, storage};
 use pintle_reason as reason;
@@ -132,7 +133,7 @@ impl Cache {
                 "persistentvolumeclaim {name:?} bound to non-existent persistentvolume {volume:?}"
             ));
         }
-        if claim.metadata.deletion_timestamp.is_some() {
+        if claim.is_deleting() {
             return Err(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
         if ephemeral && !storage::is_for_pod(claim, pod) {
@@ -247,7 +248,7 @@ impl Cache {
         if let Some(choice) = self.assumed(key) {
             return Some(choice.clone());
         }
-        if let Some(node) = storage::annotation(&claim.metadata, storage::SELECTED_NODE) {
+        if let Some(node) = claim.annotation(storage::SELECTED_NODE) {
             return Some(Choice::Provision(node.to_owned()));
         }
         let fits = |name: &&String| {
@@ -391,7 +392,7 @@ impl Cache {
 }
 
 fn identify(node: &Node) -> (&str, Option<&Labels>) {
-    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let name = node.name();
     (name, node.metadata.labels.as_ref())
 }
 

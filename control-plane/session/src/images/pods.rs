@@ -34,7 +34,7 @@ pub(super) fn pull_secrets(
     pod: &PodView,
     secrets: &Informer<Cached<Secret>>,
 ) -> Vec<Arc<Cached<Secret>>> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.namespace();
     let specs = pod.spec.iter();
     let names = specs.flat_map(|it| it.image_pull_secrets.iter().flatten());
     let keys = names.map(|it| format!("{namespace}/{}", it.name));

@@ -13,7 +13,7 @@ use pintle_kube_types::snapshot::is_unpopulated;
 use pintle_kube_types::storage::{
     self, BACKUP_EXCLUDED, BETA_STORAGE_PROVISIONER, BIND_COMPLETED, BOUND_BY_CONTROLLER,
     LOCAL_CREATED, LOCAL_DRIVER, LOCAL_FINALIZER, LOCAL_NODE, LocalDisk, PROVISIONED_BY,
-    RESTORE_REQUESTED, SELECTED_NODE, STORAGE_PROVISIONER, annotation,
+    RESTORE_REQUESTED, SELECTED_NODE, STORAGE_PROVISIONER,
 };
 use pintle_kube_types::{Object, Status};
 use serde_json::json;
@@ -293,9 +293,9 @@ impl<'a> Run<'a> {
                 .list::<PersistentVolume>(None, &ListParams::default())
                 .await?;
             // The volume of a claim that was just deleted is about to free its space.
-            let others = all.iter().filter(|it| {
-                storage::local_node(it) == Some(name) && it.metadata.deletion_timestamp.is_none()
-            });
+            let others = all
+                .iter()
+                .filter(|it| storage::local_node(it) == Some(name) && !it.is_deleting());
             let reserved = others
                 .map(storage::capacity)
                 .fold(*planned, i64::saturating_add);
@@ -439,7 +439,7 @@ fn new_volume(
         LOCAL_CREATED: "true",
         RESTORE_REQUESTED: "true",
         // It also keeps the snapshot from being pruned.
-        LAST_BACKUP: annotation(&old.metadata, LAST_BACKUP),
+        LAST_BACKUP: old.annotation(LAST_BACKUP),
     });
     let metadata = volume.metadata_mut();
     metadata.retain(|key, _| key == "labels");

@@ -10,6 +10,7 @@ use pintle_backup::{
     Backup, BackupError, Coverage, Entry, History, Ledger, Reason, Repository, State,
 };
 use pintle_client::from_object;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::snapshot::is_snapshot;
 use pintle_kube_types::storage::{self, BACKUP_EXCLUDED};
 use pintle_store::StoreError;
@@ -123,7 +124,7 @@ pub(super) fn derive(
     let (mut is_excluded, mut lost) = (BTreeMap::new(), BTreeSet::new());
     for claim in claims {
         let metadata = &claim.metadata;
-        let annotated = storage::annotation(metadata, BACKUP_EXCLUDED) == Some("true");
+        let annotated = metadata.annotation(BACKUP_EXCLUDED) == Some("true");
         let key = claim_key(metadata.namespace.as_deref(), metadata.name.as_deref());
         // Its directory may still exist, and its pods may still write to it.
         let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());

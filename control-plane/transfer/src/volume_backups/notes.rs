@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_backup::{DAMAGED, Entry, State};
-use pintle_kube_types::storage::{BACKUP_FAILURE, annotation};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::storage::BACKUP_FAILURE;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -49,7 +50,7 @@ impl VolumeBackups {
         for volume in volumes {
             let (meta, name) = (&volume.metadata, volume.metadata.name.as_deref());
             let note = notes.get(&name).copied().flatten();
-            if note != annotation(meta, BACKUP_FAILURE) {
+            if note != meta.annotation(BACKUP_FAILURE) {
                 let metadata = json!({"resourceVersion": meta.resource_version, "annotations": {BACKUP_FAILURE: note}});
                 is_complete &= self.patch(name.unwrap_or_default(), metadata).await.is_ok();
             }

@@ -6,6 +6,7 @@ use std::fmt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use pintle_backup::{Reason, Saved};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::snapshot::{is_snapshot, is_unpopulated};
 use pintle_kube_types::storage::{self, BACKUP_FAILURE, LOCAL_CREATED, RESTORE_REQUESTED};
 use pintle_util::formats::{Newer, VOLUME_BACKUP};
@@ -52,7 +53,7 @@ impl Volume {
     /// `None` for a volume of another class, one that no pod has used, and one that is being reclaimed.
     pub(crate) fn of(volume: &PersistentVolume) -> Option<Self> {
         let meta = &volume.metadata;
-        let annotation = |key| storage::annotation(meta, key);
+        let annotation = |key| meta.annotation(key);
         let is_bound = volume.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Bound");
         let is_empty = annotation(LOCAL_CREATED).is_none() || is_unpopulated(volume);
         if (is_empty && annotation(LAST_BACKUP).is_none())

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use pintle_backup::{Backup, Coverage, KnownDamage, Ledger, Reason, Saved, Scrub};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::DISK_ID;
-use pintle_kube_types::storage::{BACKUP_FAILURE, annotation};
+use pintle_kube_types::storage::BACKUP_FAILURE;
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
 use pintle_util::restic::Cause;
@@ -200,7 +201,7 @@ impl VolumeBackups {
             Err(error) if error.is_not_found() => return Ok(()),
             node => node?,
         };
-        let Some(disk) = annotation(&node.metadata, DISK_ID) else {
+        let Some(disk) = node.annotation(DISK_ID) else {
             return Ok(());
         };
         if let Some((name, before)) = volume.disk.as_ref().and_then(|it| it.split_once('/'))

@@ -6,7 +6,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pintle_backup::{Coverage, Entry, Ledger, Reason, State};
-use pintle_kube_types::storage::{BACKUP_EXCLUDED, annotation};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::storage::BACKUP_EXCLUDED;
 use pintle_metrics::server::{BACKUP_CLAIMS, VOLUME_BACKUP_TIME};
 use pintle_proto::admin::{Check, Health};
 
@@ -37,7 +38,7 @@ impl VolumeBackups {
     pub(super) fn is_excluded(&self, volume: &Volume) -> bool {
         let claims = self.client.informer::<PersistentVolumeClaim>();
         let claim = volume.claim.as_ref().and_then(|key| claims.get(key));
-        claim.is_some_and(|it| annotation(&it.metadata, BACKUP_EXCLUDED) == Some("true"))
+        claim.is_some_and(|it| it.annotation(BACKUP_EXCLUDED) == Some("true"))
     }
 
     pub(super) fn is_included(&self, volume: &Volume) -> bool {

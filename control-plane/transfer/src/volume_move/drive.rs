@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pintle_client::{InformerEvent, Patch};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{self, LOCAL_NODE, SELECTED_NODE};
 use pintle_kube_types::volume_move::{self, MOVE, MOVE_FAILURE, MOVE_LEFTOVER, Move, Phase};
 use pintle_proto::node::move_target::Action;
@@ -237,7 +238,7 @@ impl VolumeMoves {
                 return Err(MoveError::Interrupted("the move has changed".to_owned()));
             }
             if is_open
-                && (volume.metadata.deletion_timestamp.is_some()
+                && (volume.is_deleting()
                     || storage::local_node(&volume) != Some(&*record.from)
                     || (phase.is_none() && volume_move::is_moving(&volume)))
             {
@@ -315,7 +316,7 @@ impl VolumeMoves {
             self.call_unless_deleted(holder, Action::Unseal, name_of(volume), record)
                 .await?;
             // A volume that is being deleted cannot keep the record of its partial copy.
-            if volume.metadata.deletion_timestamp.is_some() {
+            if volume.is_deleting() {
                 let discarded = self.call(&record.to, Action::Discard, name_of(volume), record);
                 if let Ok(Err(error)) = timeout(DISCARD_TIMEOUT, discarded).await {
                     tracing::warn!(%error, "failed to delete the partial copy of a deleted volume");
@@ -328,7 +329,7 @@ impl VolumeMoves {
     /// If the old node or its data is lost, a partial copy is all that is left of a volume.
     async fn is_redundant(&self, name: &str, record: &Move) -> Result<bool, MoveError> {
         let volume = found(self.volume(name).await)?;
-        let volume = volume.filter(|it| it.metadata.deletion_timestamp.is_none());
+        let volume = volume.filter(|it| !it.is_deleting());
         let Some(holder) = volume.as_deref().and_then(storage::local_node) else {
             return Ok(true);
         };
@@ -357,7 +358,7 @@ impl VolumeMoves {
 }
 
 fn leftover(volume: &PersistentVolume) -> Option<Move> {
-    let json = storage::annotation(&volume.metadata, MOVE_LEFTOVER)?;
+    let json = volume.annotation(MOVE_LEFTOVER)?;
     VOLUME_MOVE.decode(json.as_bytes()).ok()
 }
 

@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use pintle_client::object_key;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::placement::{RETIRING, Simulation};
 use pintle_kube_types::snapshot;
 use pintle_kube_types::storage::{self, LOCAL_NODE, LocalDisk};
@@ -135,8 +136,7 @@ impl Group {
                 .spec
                 .as_ref()
                 .is_some_and(|spec| spec.node_name.is_none());
-            pod.metadata.deletion_timestamp.is_none()
-                && (is_pending || owners.any(|owner| owner.controller == Some(true)))
+            !pod.is_deleting() && (is_pending || owners.any(|owner| owner.controller == Some(true)))
         };
         let pods = self.pods.iter().filter(returns);
         pods.map(workloads::replacement).collect()

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::{ListParams, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::placement::Simulation;
-use pintle_kube_types::storage::{self, RESTORE_REQUESTED, annotation};
+use pintle_kube_types::storage::{self, RESTORE_REQUESTED};
 use pintle_kube_types::volume_move::{self, MOVE_FAILURE, Move, Phase};
 use pintle_kube_types::{Reason, Status, snapshot};
 use pintle_proto::admin::move_volume_request::Action as Command;
@@ -116,7 +117,8 @@ impl VolumeMoves {
         let mut response = MoveVolumeResponse {
             volume: name.clone(),
             node: node.to_owned(),
-            status: annotation(&volume.metadata, MOVE_FAILURE)
+            status: volume
+                .annotation(MOVE_FAILURE)
                 .unwrap_or_default()
                 .to_owned(),
             ..MoveVolumeResponse::default()
@@ -234,12 +236,12 @@ impl VolumeMoves {
         // Two requests for volumes of one pod then compete for the same record.
         group.volumes.order_by(|a, b| name_of(a).cmp(name_of(b)));
         for volume in &group.volumes {
-            let state = if volume.metadata.deletion_timestamp.is_some() {
+            let state = if volume.is_deleting() {
                 "is being deleted"
             } else if volume_move::is_moving(volume) {
                 "is already being moved"
             } else if snapshot::is_unpopulated(volume)
-                || annotation(&volume.metadata, RESTORE_REQUESTED) == Some("true")
+                || volume.annotation(RESTORE_REQUESTED) == Some("true")
             {
                 "is still waiting for its data"
             } else if group.pods.iter().any(|pod| is_ephemeral(pod, volume)) {

@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pintle_client::{DeleteParams, ListParams, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::volume_move::Move;
 use pintle_kube_types::{GroupVersionResource, LabelSelector, Object, Status, storage};
 use serde_json::json;
@@ -19,8 +20,7 @@ pub(super) fn uses(pod: &Pod, volume: &PersistentVolume) -> bool {
 /// Whether its eviction counts against a budget.
 fn is_healthy(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
-    pod.metadata.deletion_timestamp.is_none()
-        && conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+    !pod.is_deleting() && conditions.any(|it| it.type_ == "Ready" && it.status == "True")
 }
 
 impl VolumeMoves {
@@ -55,7 +55,7 @@ impl VolumeMoves {
             object_key(&pod.metadata),
             pod.metadata.owner_references.iter().flatten(),
         );
-        if pod.metadata.deletion_timestamp.is_some() {
+        if pod.is_deleting() {
             return Ok(());
         }
         let Some(owner) = owners.find(|it| it.controller == Some(true)) else {
@@ -119,10 +119,7 @@ impl VolumeMoves {
     ) -> Result<(), MoveError> {
         self.check_replaced(record, pod).await?;
         let metadata = &pod.metadata;
-        let (namespace, name) = (
-            metadata.namespace.as_deref(),
-            metadata.name.as_deref().unwrap_or_default(),
-        );
+        let (namespace, name) = (metadata.namespace.as_deref(), metadata.name());
         let result = if metadata.deletion_timestamp.is_some()
             || (record.disable_eviction && is_dry_run)
         {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pintle_api::stream::NodeStream;
 use pintle_client::DeleteParams;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{self, LOCAL_DISK, LOCAL_DRIVER, LOCAL_NODE};
 use pintle_kube_types::volume_move::{Phase, Report, holds_pods};
 use pintle_kube_types::{GroupVersionResource, Object, Reason};
@@ -365,12 +366,7 @@ async fn no_pod_stops_without_consent_its_budget_and_a_node_to_go_to() {
         })
         .await;
     }
-    let is_stopping = async || {
-        it.moves.pods_on("a", None).await.unwrap()[0]
-            .metadata
-            .deletion_timestamp
-            .is_some()
-    };
+    let is_stopping = async || it.moves.pods_on("a", None).await.unwrap()[0].is_deleting();
     assert!(!is_stopping().await);
     forced.disable_eviction = true;
     it.moves.request(&forced).await.unwrap();
@@ -398,10 +394,7 @@ async fn no_pod_stops_while_a_budget_allows_only_some_of_them_to() {
     })
     .await;
     let pods = it.moves.pods_on("a", None).await.unwrap();
-    assert!(
-        pods.iter()
-            .all(|it| it.metadata.deletion_timestamp.is_none())
-    );
+    assert!(pods.iter().all(|it| !it.is_deleting()));
 }
 
 #[tokio::test]

@@ -10,19 +10,19 @@ use crate::selector::Labels;
 /// An object's `metadata`, or a projection of it.
 pub trait Meta: Sync {
     /// `name`.
-    fn name(&self) -> Option<&str>;
+    fn name(&self) -> &str;
     /// `namespace`.
-    fn namespace(&self) -> Option<&str>;
+    fn namespace(&self) -> &str;
     /// `uid`.
-    fn uid(&self) -> Option<&str>;
+    fn uid(&self) -> &str;
     /// `resourceVersion`.
-    fn resource_version(&self) -> Option<&str>;
+    fn resource_version(&self) -> &str;
     /// `generation`.
     fn generation(&self) -> i64;
     /// `labels`.
-    fn labels(&self) -> Option<&Labels>;
+    fn labels(&self) -> &Labels;
     /// `annotations`.
-    fn annotations(&self) -> Option<&Labels>;
+    fn annotations(&self) -> &Labels;
     /// `ownerReferences`.
     fn owners(&self) -> &[OwnerReference];
     /// `finalizers`.
@@ -31,6 +31,16 @@ pub trait Meta: Sync {
     fn created(&self) -> Option<Timestamp>;
     /// `deletionTimestamp`.
     fn deleted(&self) -> Option<Timestamp>;
+
+    /// The value of one label.
+    fn label(&self, key: &str) -> Option<&str> {
+        self.labels().get(key).map(String::as_str)
+    }
+
+    /// The value of one annotation.
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.annotations().get(key).map(String::as_str)
+    }
 
     /// Whether `deletionTimestamp` is set.
     fn is_deleting(&self) -> bool {
@@ -61,26 +71,26 @@ macro_rules! impl_meta {
             use $crate::selector::Labels;
 
             impl $crate::access::Meta for $meta {
-                fn name(&self) -> Option<&str> {
-                    self.name.as_deref()
+                fn name(&self) -> &str {
+                    self.name.or_zero()
                 }
-                fn namespace(&self) -> Option<&str> {
-                    self.namespace.as_deref()
+                fn namespace(&self) -> &str {
+                    self.namespace.or_zero()
                 }
-                fn uid(&self) -> Option<&str> {
-                    self.uid.as_deref()
+                fn uid(&self) -> &str {
+                    self.uid.or_zero()
                 }
-                fn resource_version(&self) -> Option<&str> {
-                    self.resource_version.as_deref()
+                fn resource_version(&self) -> &str {
+                    self.resource_version.or_zero()
                 }
                 fn generation(&self) -> i64 {
                     self.generation.unwrap_or_default()
                 }
-                fn labels(&self) -> Option<&Labels> {
-                    self.labels.as_ref()
+                fn labels(&self) -> &Labels {
+                    self.labels.or_zero()
                 }
-                fn annotations(&self) -> Option<&Labels> {
-                    self.annotations.as_ref()
+                fn annotations(&self) -> &Labels {
+                    self.annotations.or_zero()
                 }
                 fn owners(&self) -> &[OwnerReference] {
                     self.owner_references.or_zero()
@@ -113,13 +123,13 @@ pub(super) use forward;
 
 impl<T: Meta + ?Sized> Meta for &T {
     forward! {
-        name -> Option<&str>;
-        namespace -> Option<&str>;
-        uid -> Option<&str>;
-        resource_version -> Option<&str>;
+        name -> &str;
+        namespace -> &str;
+        uid -> &str;
+        resource_version -> &str;
         generation -> i64;
-        labels -> Option<&Labels>;
-        annotations -> Option<&Labels>;
+        labels -> &Labels;
+        annotations -> &Labels;
         owners -> &[OwnerReference];
         finalizers -> &[String];
         created -> Option<Timestamp>;
@@ -134,17 +144,17 @@ pub trait ObjectExt {
 
     /// Its name.
     fn name(&self) -> &str {
-        self.object_meta().name().unwrap_or_default()
+        self.object_meta().name()
     }
 
     /// Its namespace; empty for a cluster-scoped object.
     fn namespace(&self) -> &str {
-        self.object_meta().namespace().unwrap_or_default()
+        self.object_meta().namespace()
     }
 
     /// Its UID.
     fn uid(&self) -> &str {
-        self.object_meta().uid().unwrap_or_default()
+        self.object_meta().uid()
     }
 
     /// The generation of its spec.
@@ -154,24 +164,22 @@ pub trait ObjectExt {
 
     /// Its labels.
     fn labels(&self) -> &Labels {
-        let labels = self.object_meta().labels();
-        labels.unwrap_or(const { &Labels::new() })
+        self.object_meta().labels()
     }
 
     /// The value of one label.
     fn label(&self, key: &str) -> Option<&str> {
-        self.labels().get(key).map(String::as_str)
+        self.object_meta().label(key)
     }
 
     /// Its annotations.
     fn annotations(&self) -> &Labels {
-        let annotations = self.object_meta().annotations();
-        annotations.unwrap_or(const { &Labels::new() })
+        self.object_meta().annotations()
     }
 
     /// The value of one annotation.
     fn annotation(&self, key: &str) -> Option<&str> {
-        self.annotations().get(key).map(String::as_str)
+        self.object_meta().annotation(key)
     }
 
     /// Its owners.

@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use crate::access::PodFields;
+use crate::access::prelude::*;
 use crate::storage::{self, LOCAL_CREATED};
 
 /// A caller fills in the lists that its action reads, and names in `unchecked` those that it failed to get.
@@ -40,11 +41,11 @@ impl Pod {
     pub fn of(pod: &impl PodFields, node: &str) -> Option<Self> {
         use crate::access::VolumeFields as _;
         let meta = pod.meta();
-        let key = |name: &str| format!("{}/{name}", meta.namespace().unwrap_or_default());
+        let key = |name: &str| format!("{}/{name}", meta.namespace());
         let controller = meta.controller();
         let claims = pod.volumes().iter().filter_map(|it| it.claim().map(key));
         (!pod.has_ended()).then(|| Self {
-            key: key(meta.name().unwrap_or_default()),
+            key: key(meta.name()),
             node: node.to_owned(),
             controller: controller.map(|it| it.kind.clone()),
             claims: claims.collect(),
@@ -97,7 +98,7 @@ impl Volume {
         let phase = volume.status.as_ref().and_then(|it| it.phase.as_deref());
         let holder = storage::local_node(volume);
         Self {
-            name: volume.metadata.name.clone().unwrap_or_default(),
+            name: volume.name().to_owned(),
             claim: claim.map(|(namespace, name)| format!("{namespace}/{name}")),
             location: match (holder, only_node(volume)) {
                 (Some(node), _) => Location::BuiltIn(node.to_owned()),
@@ -106,8 +107,7 @@ impl Volume {
             },
             is_released: matches!(phase, Some("Released" | "Failed")),
             is_retained: policy != Some("Delete"),
-            is_empty: holder.is_some()
-                && storage::annotation(&volume.metadata, LOCAL_CREATED).is_none(),
+            is_empty: holder.is_some() && volume.annotation(LOCAL_CREATED).is_none(),
         }
     }
 

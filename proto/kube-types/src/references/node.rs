@@ -34,8 +34,11 @@ pub fn readable_by_node(
     grant: &mut dyn FnMut(NodeAccess, &str),
 ) {
     // A node creates its own mirror pods, so they must not give it access to anything.
-    let annotations = pod.meta().annotations();
-    if annotations.is_some_and(|all| all.contains_key("kubernetes.io/config.mirror")) {
+    if pod
+        .meta()
+        .annotation("kubernetes.io/config.mirror")
+        .is_some()
+    {
         return;
     }
     let mut list = List::default();

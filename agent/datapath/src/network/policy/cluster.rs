@@ -15,7 +15,6 @@ use pintle_kube_types::cluster_dns::{self, ClusterDns};
 use pintle_kube_types::cluster_policy::ClusterPolicy;
 use pintle_util::sort::{Order as _, Tree};
 use pintle_view::PolicyChange;
-use pintle_view::pod::is_host_network;
 
 use super::nodes::Nodes;
 use super::ports::{PortRange, Ports};
@@ -203,7 +202,7 @@ impl Cluster {
                 self.peer(key, object.map(|object| member(&object)), touched);
             }
             PolicyChange::Pod(key, object) => {
-                let object = object.filter(|pod| !is_host_network(pod));
+                let object = object.filter(|pod| !pod.host_network());
                 self.pod(key, object.map(|object| member(&object)), touched);
             }
             PolicyChange::Nodes(own, others) => {

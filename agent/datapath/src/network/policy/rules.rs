@@ -13,6 +13,7 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as TypedSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_policy::{self, ClusterPolicy};
 use pintle_kube_types::selector::LabelSelector;
 
@@ -102,7 +103,7 @@ pub(super) struct NamedPort {
 
 impl Policy {
     pub(super) fn read(object: &Arc<NetworkPolicy>) -> Self {
-        let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
+        let namespace = object.namespace();
         let none = NetworkPolicySpec::default();
         let spec = object.spec.as_ref().unwrap_or(&none);
         let egress = spec.egress.as_deref().unwrap_or_default();

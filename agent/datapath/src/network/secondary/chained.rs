@@ -153,7 +153,7 @@ impl Secondary {
             let _alone = self.locks.lock();
             create_if_absent(path)?;
         }
-        if pintle_view::pod::is_host_network(pod) || is_installer(pod, path) {
+        if pod.host_network() || is_installer(pod, path) {
             return Ok(None);
         }
         let list = read(path)?;

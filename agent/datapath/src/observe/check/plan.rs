@@ -140,7 +140,7 @@ impl<'a> Cluster<'a> {
 }
 
 fn named_addresses(node: &Node) -> Vec<(String, IpAddr)> {
-    let name = node.metadata.name.clone().unwrap_or_default();
+    let name = node.name().to_owned();
     let internal = node.internal_ips();
     internal
         .filter(|it| !it.is_loopback())

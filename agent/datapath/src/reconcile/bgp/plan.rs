@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_bgp::{Community, Config, Password, Peer, Routes, Status};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::bgp::{self, Neighbor, RouteKind, Rule, SECRET_NAMESPACE, covers};
 use pintle_kube_types::cidr::{self, IpNet};
 use pintle_kube_types::external::Reserved;
@@ -188,7 +189,7 @@ impl Situation<'_> {
             ServedBy::AnyNode => !it.nodes.is_empty(),
             ServedBy::Nodes(nodes) => !nodes.is_disjoint(&it.nodes),
         });
-        by.includes(self.node.metadata.name.as_deref().unwrap_or_default())
+        by.includes(self.node.name())
             && !has_successor
             && !bgp::is_excluded(self.node)
             && self.reserved.may_announce(address)

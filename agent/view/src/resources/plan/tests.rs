@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pintle_kube_codec::Codec;
-use pintle_kube_types::access::prelude::*;
+
 use pintle_runtime::cgroup::{Level, settings};
 
 use super::*;

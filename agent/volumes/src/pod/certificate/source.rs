@@ -9,6 +9,7 @@ use k8s_openapi::api::certificates::v1::{PodCertificateRequest, PodCertificateRe
 use k8s_openapi::api::core::v1::{Pod, PodCertificateProjection, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::certificates::{DENIED, ISSUED, normalize, outcome};
 use pintle_util::error::chain;
 use pintle_util::pem;
@@ -166,7 +167,7 @@ impl Source {
         };
         self.next = Next::Generated(key.clone());
         let request = create_request(context, &self.projection, &key).await?;
-        let name = request.metadata.name.clone().unwrap_or_default();
+        let name = request.name().to_owned();
         self.next = Next::Requested(key.clone(), name);
         self.complete(context, &request, &key)
     }

@@ -143,8 +143,8 @@ const RULES: Rules<Job> = Rules {
 
 fn validate(job: &Job, errors: &mut ErrorList) {
     let Some(spec) = &job.spec else { return };
-    let name = job.metadata.name.as_deref().unwrap_or_default();
-    let uid = job.metadata.uid.as_deref().unwrap_or_default();
+    let name = job.name();
+    let uid = job.uid();
     selector(spec, generated_labels(name, uid), errors);
     spec::validate(spec, &Path::new("spec"), errors);
     gang::validate(job, errors);

@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy, Termination, keep};
 use pintle_api::registry::{Action, Part, Resource, Subresource};
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::{default, object_at, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::schema::KindSchema;
@@ -110,7 +111,7 @@ const RULES: Rules<Namespace> = Rules {
     create: |new, errors| namespace(new, errors),
     update: |new, _, errors| namespace(new, errors),
     status: |new, _, errors| {
-        let deleting = new.metadata.deletion_timestamp.is_some();
+        let deleting = new.is_deleting();
         let phase = new
             .status
             .as_ref()

@@ -9,6 +9,7 @@ use pintle_api::registry::{
     Action, Attributes, Connect, Context, GET_PATCH_UPDATE, Part, Resource, Subresource,
 };
 use pintle_api::stream;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::validation::pod::{annotations, ephemeral_claims, spec};
@@ -203,7 +204,7 @@ const RULES: Rules<Pod> = Rules {
             Some(pod) => {
                 annotation_rules(new, errors);
                 spec(pod, &path, false, errors);
-                let name = new.metadata.name.as_deref().unwrap_or_default();
+                let name = new.name();
                 let volumes = pod.volumes.as_deref().unwrap_or_default();
                 ephemeral_claims(name, volumes, &path.child("volumes"), errors);
                 if pod

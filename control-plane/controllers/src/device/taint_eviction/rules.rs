@@ -102,7 +102,7 @@ impl Rules {
         if let Some(old) = old
             && new.is_none_or(|new| new.metadata.uid != old.metadata.uid)
         {
-            self.evictions.lock().remove(objects::uid(&old.metadata));
+            self.evictions.lock().remove(old.uid());
         }
         let Some(rule) = new else { return };
         let [before, after] =
@@ -147,10 +147,8 @@ impl Rules {
     /// Counts a deleted pod, once.
     pub(super) fn evicted(&self, rule: &DeviceTaintRule, pod: &PodView) {
         let mut all = self.evictions.lock();
-        let own = all
-            .entry(objects::uid(&rule.metadata).to_owned())
-            .or_default();
-        let uid = objects::uid(&pod.metadata).to_owned();
+        let own = all.entry(rule.uid().to_owned()).or_default();
+        let uid = pod.uid().to_owned();
         own.count += usize::from(own.cached.insert(uid, object_key(&pod.metadata)).is_none());
         drop(all);
         self.report_soon(rule);
@@ -173,9 +171,7 @@ impl Rules {
     }
 
     fn pod(&self, key: &str, uid: &str) -> Option<Arc<PodView>> {
-        self.pods
-            .get(key)
-            .filter(|pod| objects::uid(&pod.metadata) == uid)
+        self.pods.get(key).filter(|pod| pod.uid() == uid)
     }
 
     /// The number of pods that a rule has yet to evict if its effect is `NoExecute`, and their namespaces in words.
@@ -202,11 +198,11 @@ impl Rules {
                     &consumer.uid,
                 );
                 if pod.is_some_and(|pod| pods::is_active(&pod)) {
-                    pending.insert(&consumer.uid, objects::namespace(&claim.metadata));
+                    pending.insert(&consumer.uid, claim.namespace());
                 }
             }
         }
-        if let Some(evicted) = self.evictions.lock().get(objects::uid(&rule.metadata)) {
+        if let Some(evicted) = self.evictions.lock().get(rule.uid()) {
             pending.retain(|uid, _| !evicted.cached.contains_key(*uid));
         }
         let namespaces = pending.values().collect::<HashSet<_>>().len();
@@ -256,14 +252,10 @@ impl Rules {
 
     /// The reasons and messages are Kubernetes'.
     fn condition(&self, rule: &DeviceTaintRule) -> Condition {
-        let evicted = self
-            .evictions
-            .lock()
-            .get_mut(objects::uid(&rule.metadata))
-            .map_or(0, |own| {
-                own.cached.retain(|uid, key| self.pod(key, uid).is_some());
-                own.count
-            });
+        let evicted = self.evictions.lock().get_mut(rule.uid()).map_or(0, |own| {
+            own.cached.retain(|uid, key| self.pod(key, uid).is_some());
+            own.count
+        });
         let (status, reason, first) = match &*rule.spec.taint.effect {
             "NoExecute" => match self.pending(rule, &self.claims_of(rule)) {
                 (0, _) if evicted == 0 => ("False", "NotStarted", None),

@@ -15,7 +15,6 @@ use pintle_kube_types::load_balancer::{self, PORT_IN_USE, PORT_TAKEN, PROXY, Por
 use pintle_util::sort::{CollectTree as _, Order as _};
 
 use super::{AddressPool, Family, Holder, Refused, Request};
-use crate::runtime::objects;
 
 /// k3s's label of Nodes: once any node has it, only those with the value `true` serve.
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
@@ -49,7 +48,7 @@ impl NodeHost {
                 .filter(|it| cidr::unroutable((*it).into()).is_none())
                 .collect()
         };
-        let label = |key: &str| objects::label(&node.metadata, key);
+        let label = |key: &str| node.label(key);
         let links = Report::of(node).into_iter().flat_map(|it| it.links);
         Self {
             internal: of_type("InternalIP"),

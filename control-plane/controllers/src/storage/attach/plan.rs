@@ -15,7 +15,6 @@ use pintle_client::PodView;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage;
 
-use crate::runtime::objects;
 use crate::runtime::report::Notice;
 
 /// How long an unhealthy node may keep a volume that no pod there needs.
@@ -115,7 +114,7 @@ fn is_exclusive(volume: &PersistentVolume) -> bool {
 }
 
 fn is_detaching(attachment: &VolumeAttachment) -> bool {
-    attachment.metadata.deletion_timestamp.is_some()
+    attachment.is_deleting()
 }
 
 /// Plans for the volume with the unique name `name`.
@@ -191,14 +190,14 @@ impl Plan {
     }
 
     fn multi_attach(&mut self, site: &Site, volume: &PersistentVolume, holder: &Site) {
-        let name = objects::name(&volume.metadata);
+        let name = volume.name();
         self.failed(site, |pod| {
             // The names of pods in other namespaces are not for this pod's readers.
             let own: Vec<&str> = holder
                 .pods
                 .iter()
                 .filter(|other| other.metadata.namespace == pod.metadata.namespace)
-                .map(|other| objects::name(&other.metadata))
+                .map(|other| other.name())
                 .collect();
             let why = match (own.join(", "), holder.pods.len() - own.len()) {
                 (own, 0) if own.is_empty() => {
@@ -235,7 +234,7 @@ impl Plan {
             ),
             None => return,
         };
-        let name = objects::name(&volume.metadata);
+        let name = volume.name();
         self.failed(site, |_| {
             format!("AttachVolume.Attach failed for volume {name:?} : {why}")
         });

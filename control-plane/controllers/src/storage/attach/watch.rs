@@ -41,14 +41,14 @@ fn unique_name(volume: &PersistentVolume) -> Option<String> {
 }
 
 fn annotated(attachment: &VolumeAttachment) -> Option<String> {
-    storage::annotation(&attachment.metadata, UNIQUE_NAME).map(str::to_owned)
+    attachment.annotation(UNIQUE_NAME).map(str::to_owned)
 }
 
 /// Whether an attachment has the name that the controller would give it.
 fn is_of(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
     plan::identity(volume).is_some_and(|it| {
         storage::attachment_name(&it.attacher, &it.handle, &attachment.spec.node_name)
-            == objects::name(&attachment.metadata)
+            == attachment.name()
     })
 }
 
@@ -68,7 +68,7 @@ fn needed_on(pod: &PodView) -> Option<&str> {
             state.is_none_or(|state| state.terminated.is_none() && state.waiting.is_none())
         })
     };
-    let needs = !pod.has_ended() && (!pods::is_terminating(pod) || runs());
+    let needs = !pod.has_ended() && (!pod.is_deleting() || runs());
     pods::node_name(pod).filter(|_| needs)
 }
 
@@ -134,7 +134,7 @@ impl Informers {
             sides.filter_map(|it| all.of_attachment(it)).collect()
         });
         follow((host, &all, queue), &all.drivers, |all, old, new| {
-            let driver = new.or(old).map_or("", |it| objects::name(&it.metadata));
+            let driver = new.or(old).map_or("", |it| it.name());
             let volumes = all.volumes.by_index(BY_DRIVER, driver);
             volumes.iter().filter_map(|it| unique_name(it)).collect()
         });
@@ -182,7 +182,7 @@ impl Informers {
         if old.map(health) != new.map(health)
             && let Some(node) = new.or(old)
         {
-            let node = objects::name(&node.metadata);
+            let node = node.name();
             let attachments = self.attachments.by_index(BY_NODE, node);
             names.extend(attachments.iter().filter_map(|it| self.of_attachment(it)));
             let pods = self.pods.by_index(BY_NODE, node);
@@ -202,7 +202,7 @@ impl Informers {
         let mut sites = Sites::new();
         let mut attachments = self.attachments.by_index(BY_UNIQUE_NAME, name);
         for volume in self.volumes.by_index(BY_UNIQUE_NAME, name) {
-            let named = objects::name(&volume.metadata);
+            let named = volume.name();
             let others = self.attachments.by_index(BY_VOLUME, named).into_iter();
             attachments.extend(others.filter(|it| annotated(it).is_none() && is_of(it, &volume)));
             let Some(key) = shared::claim_key(&volume).filter(|_| self.needs_attaching(&volume))
@@ -226,7 +226,7 @@ impl Informers {
             site.attachment = Some(attachment);
         }
         for node in self.nodes.by_index(BY_UNIQUE_NAME, name) {
-            let name = objects::name(&node.metadata);
+            let name = node.name();
             sites.entry(name.to_owned()).or_default();
         }
         for (node, site) in &mut sites {

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use pintle_client::{Kind, object_key};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage;
 
 use super::decide::{Write, is_completed, mismatch};
 use super::pool::{Pool, Profile};
-use crate::runtime::objects;
 use crate::storage::shared::{self, revision_of};
 
 /// A relation between keys.
@@ -72,7 +72,7 @@ fn is_outdated<K: Kind>(cached: Option<&Arc<K>>, new: Option<&K>) -> bool {
 
 /// Whether a written object still exists. Its deletion may have overtaken the response.
 fn is_cached<K: Kind>(cached: Option<&Arc<K>>, written: &K) -> bool {
-    cached.is_some_and(|it| objects::uid(it.metadata()) == objects::uid(written.metadata()))
+    cached.is_some_and(|it| it.metadata().uid() == written.metadata().uid())
 }
 
 fn replace<K>(
@@ -186,7 +186,7 @@ impl Cache {
         let claim = self.claims.get(key)?;
         let seeks = storage::volume_name(claim).is_none()
             && !is_completed(claim)
-            && claim.metadata.deletion_timestamp.is_none()
+            && !claim.is_deleting()
             && !self
                 .class_of(claim)
                 .is_some_and(storage::waits_for_consumer)
@@ -200,7 +200,7 @@ impl Cache {
         let mut naming = self.naming.get(name).filter_map(|key| self.claims.get(key));
         let free = shared::claim_ref(volume).is_none()
             && shared::volume_phase(volume) == "Available"
-            && volume.metadata.deletion_timestamp.is_none()
+            && !volume.is_deleting()
             && !naming.any(|claim| is_completed(claim) || mismatch(volume, claim).is_none());
         free.then_some(volume)
     }

@@ -7,9 +7,10 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::object_key;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{
     self, BETA_STORAGE_PROVISIONER, BIND_COMPLETED, BOUND_BY_CONTROLLER, PROVISIONED_BY,
-    SELECTED_NODE, STORAGE_PROVISIONER, annotation,
+    SELECTED_NODE, STORAGE_PROVISIONER,
 };
 use pintle_kube_types::{Quantity, snapshot};
 
@@ -107,11 +108,7 @@ pub(super) fn decide(cache: &Cache, key: &str, consumers: &dyn Fn() -> Vec<Strin
 }
 
 pub(super) fn is_completed(claim: &PersistentVolumeClaim) -> bool {
-    annotation(&claim.metadata, BIND_COMPLETED).is_some()
-}
-
-fn is_deleting(claim: &PersistentVolumeClaim) -> bool {
-    claim.metadata.deletion_timestamp.is_some()
+    claim.annotation(BIND_COMPLETED).is_some()
 }
 
 fn annotate(meta: &mut ObjectMeta, key: &str, value: &str) {
@@ -125,7 +122,7 @@ fn for_unbound_claim(
     claim: &PersistentVolumeClaim,
     consumers: &dyn Fn() -> Vec<String>,
 ) -> Decision {
-    if is_deleting(claim) {
+    if claim.is_deleting() {
         return DONE;
     }
     if let Some(volume) = cache.reserved_for(key, claim) {
@@ -156,7 +153,7 @@ fn for_unbound_claim(
         (Some(class), _)
             if storage::waits_for_consumer(class)
                 && !snapshot::follows_source(claim, class)
-                && annotation(&claim.metadata, SELECTED_NODE).is_none() =>
+                && claim.annotation(SELECTED_NODE).is_none() =>
         {
             waiting_for(claim, &consumers())
         }
@@ -203,7 +200,7 @@ fn provision(claim: &PersistentVolumeClaim, provisioner: &str) -> Decision {
         return pending(claim, Notice::warning(claim, "ProvisioningFailed", message));
     }
     let keys = [STORAGE_PROVISIONER, BETA_STORAGE_PROVISIONER];
-    let is_set = |key: &&str| annotation(&claim.metadata, key) == Some(provisioner);
+    let is_set = |key: &&str| claim.annotation(key) == Some(provisioner);
     if !keys.iter().all(is_set) {
         let mut next = claim.clone();
         for key in keys {
@@ -229,7 +226,7 @@ fn provision(claim: &PersistentVolumeClaim, provisioner: &str) -> Decision {
 fn for_naming_claim(volume: Option<&PersistentVolume>, claim: &PersistentVolumeClaim) -> Decision {
     let name = storage::volume_name(claim).unwrap_or_default();
     let notice = match volume {
-        _ if is_deleting(claim) => return DONE,
+        _ if claim.is_deleting() => return DONE,
         None => {
             let message = format!("waiting for volume {name:?} to be created");
             Notice::normal(claim, "FailedBinding", message)
@@ -263,8 +260,8 @@ pub(super) fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim)
         has.and_then(|it| it.volume_attributes_class_name.as_deref()),
         wants.and_then(|it| it.volume_attributes_class_name.as_deref()),
     ];
-    let why = if volume.metadata.deletion_timestamp.is_some() {
-        let name = objects::name(&volume.metadata);
+    let why = if volume.is_deleting() {
+        let name = volume.name();
         return Some(format!("the volume is marked for deletion {name:?}"));
     } else if storage::capacity(volume) < storage::requested(claim) {
         "requested PV is too small"
@@ -290,7 +287,7 @@ fn for_bound_claim(cache: &Cache, claim: &PersistentVolumeClaim) -> Decision {
             return bind(volume, claim);
         }
         Some(it) if shared::claim_ref(it).is_none() || storage::is_reserved_for(it, claim) => {
-            return if is_deleting(claim) {
+            return if claim.is_deleting() {
                 DONE
             } else {
                 bind(it, claim)
@@ -355,7 +352,7 @@ fn claim_status(
     // Once the claim is Bound, these belong to the resizer and the node.
     if claim_phase(claim) != phase {
         status.capacity = spec.and_then(|spec| spec.capacity.clone());
-        if let Some(size) = volume.and_then(|it| annotation(&it.metadata, PRE_RESIZE_CAPACITY))
+        if let Some(size) = volume.and_then(|it| it.annotation(PRE_RESIZE_CAPACITY))
             && Quantity::parse(size).is_ok()
         {
             let capacity = status.capacity.get_or_insert_default();
@@ -394,15 +391,15 @@ fn for_volume(cache: &Cache, volume: &PersistentVolume) -> Decision {
         return volume_status(volume, "Available", None);
     };
     let cached = cache.claims.get(&key).map(Arc::as_ref);
-    let Some(claim) = cached.filter(|claim| objects::uid(&claim.metadata) == uid) else {
+    let Some(claim) = cached.filter(|claim| claim.uid() == uid) else {
         // The provisioner or the scheduler may know a claim that the cache does not.
         return release(volume).checking(Check::Claim(key, revision_of(cached)));
     };
-    let name = objects::name(&volume.metadata);
-    let chosen = annotation(&volume.metadata, BOUND_BY_CONTROLLER).is_some();
+    let name = volume.name();
+    let chosen = volume.annotation(BOUND_BY_CONTROLLER).is_some();
     match storage::volume_name(claim) {
         None if modes_differ(volume, claim) => {
-            let claim_name = objects::name(&claim.metadata);
+            let claim_name = claim.name();
             let why = "due to incompatible volumeMode.";
             let ours = format!(
                 "Cannot bind PersistentVolume to requested PersistentVolumeClaim {claim_name:?} {why}"
@@ -419,7 +416,7 @@ fn for_volume(cache: &Cache, volume: &PersistentVolume) -> Decision {
         // was chosen for it may hold data, whoever provisioned it.
         Some(_)
             if !chosen
-                && annotation(&volume.metadata, PROVISIONED_BY).is_some()
+                && volume.annotation(PROVISIONED_BY).is_some()
                 && reclaim_policy(volume) == "Delete" =>
         {
             release(volume)
@@ -451,7 +448,7 @@ fn holds_foreign_data(volume: &PersistentVolume) -> bool {
     // The policy does not matter: that of a Released volume can still be changed to Delete.
     !was_in_use
         && storage::local_node(volume).is_some()
-        && annotation(&volume.metadata, storage::LOCAL_CREATED).is_some()
+        && volume.annotation(storage::LOCAL_CREATED).is_some()
         && !snapshot::is_unpopulated(volume)
 }
 
@@ -470,7 +467,8 @@ fn release(volume: &PersistentVolume) -> Decision {
         _ => return volume_status(volume, "Released", None),
     }
     let has_deleter = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some())
-        || annotation(&volume.metadata, PROVISIONED_BY)
+        || volume
+            .annotation(PROVISIONED_BY)
             .is_some_and(|name| !name.is_empty() && !name.starts_with(IN_TREE));
     let (reason, why) = match reclaim_policy(volume) {
         "Delete" if !has_deleter => (

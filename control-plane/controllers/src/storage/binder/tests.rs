@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::patch::merge::merge_patch;
 use pintle_kube_types::storage::{self, CLAIM_PROTECTION, PROVISIONED_BY, VOLUME_PROTECTION};
 use proptest::prelude::*;
@@ -222,7 +223,7 @@ impl World {
 
     /// An external provisioner, for a claim as it was at some time.
     fn provision(&mut self, claim: &PersistentVolumeClaim) {
-        if storage::annotation(&claim.metadata, storage::STORAGE_PROVISIONER).is_some()
+        if claim.annotation(storage::STORAGE_PROVISIONER).is_some()
             && storage::volume_name(claim).is_none()
         {
             let extra = json!({
@@ -233,7 +234,7 @@ impl World {
                     "claimRef": objects::reference(claim),
                 },
             });
-            self.add_volume(&format!("pvc-{}", objects::uid(&claim.metadata)), 9, &extra);
+            self.add_volume(&format!("pvc-{}", claim.uid()), 9, &extra);
         }
     }
 

@@ -21,6 +21,7 @@ use pintle_client::{
     Client, EventRecorder, Informer, InformerEvent, ListParams, Patch, object_key,
 };
 use pintle_kube_types::Quantity;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::snapshot::DataSource;
 use pintle_kube_types::storage::{
     self, LOCAL_DRIVER, LOCAL_FINALIZER, LOCAL_NODE, PROVISIONED_BY, SELECTED_NODE,
@@ -104,7 +105,7 @@ impl Provisioner {
             return Ok(());
         }
         let fail = |why: &str| {
-            let class = objects::name(&class.metadata);
+            let class = class.name();
             let message = format!("failed to provision volume with StorageClass {class:?}: {why}");
             let notice = Notice::warning(claim, "ProvisioningFailed", message);
             self.reporter
@@ -117,7 +118,7 @@ impl Provisioner {
         if let Some(source) = source {
             return Box::pin(self.provision_copy(claim, &class, source)).await;
         }
-        let Some(selected) = storage::annotation(&claim.metadata, SELECTED_NODE) else {
+        let Some(selected) = claim.annotation(SELECTED_NODE) else {
             if !storage::waits_for_consumer(&class) {
                 fail("volumeBindingMode Immediate is not supported: expected WaitForFirstConsumer");
             }
@@ -133,7 +134,7 @@ impl Provisioner {
                     "resourceVersion": meta.resource_version,
                     "annotations": {SELECTED_NODE: null},
                 }}));
-                let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+                let (namespace, name) = (meta.namespace.as_deref(), meta.name());
                 self.client
                     .patch::<PersistentVolumeClaim>(namespace, name, &patch, None)
                     .await?;
@@ -280,8 +281,8 @@ impl Reconcile for Provisioner {
 /// The binder names the provisioner only after it has found no existing volume.
 fn needs_volume(claim: &PersistentVolumeClaim) -> bool {
     storage::volume_name(claim).is_none()
-        && claim.metadata.deletion_timestamp.is_none()
-        && storage::annotation(&claim.metadata, STORAGE_PROVISIONER) == Some(LOCAL_DRIVER)
+        && !claim.is_deleting()
+        && claim.annotation(STORAGE_PROVISIONER) == Some(LOCAL_DRIVER)
 }
 
 /// Whether a bound claim requests more than it has, and more than the node has been asked for.
@@ -350,11 +351,8 @@ fn volume_for(
     class: &StorageClass,
     node: &Node,
 ) -> PersistentVolume {
-    let (name, node_name) = (
-        storage::local_volume_name(claim),
-        objects::name(&node.metadata),
-    );
-    let hostname = objects::label(&node.metadata, HOSTNAME);
+    let (name, node_name) = (storage::local_volume_name(claim), node.name());
+    let hostname = node.label(HOSTNAME);
     let is = |key: &str, value: &str| {
         vec![NodeSelectorRequirement {
             key: key.to_owned(),

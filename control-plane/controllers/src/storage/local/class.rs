@@ -11,6 +11,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, InformerEvent};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{self, IS_DEFAULT_CLASS, LOCAL_CLASS, LOCAL_DRIVER};
 use pintle_util::sort::Tree;
 use tokio::time::Instant;
@@ -84,7 +85,7 @@ impl Reconcile for DefaultClass {
 }
 
 fn is_local(class: &StorageClass) -> bool {
-    objects::name(&class.metadata) == LOCAL_CLASS
+    class.name() == LOCAL_CLASS
 }
 
 fn marks(is_default: bool) -> BTreeMap<String, String> {
@@ -110,10 +111,10 @@ fn built_in(is_default: bool) -> StorageClass {
 
 /// The class as it should be stored; `None` if it stays as it is.
 fn with_default(class: &StorageClass, is_default: bool) -> Option<StorageClass> {
-    let written = storage::annotation(&class.metadata, MANAGED)?;
+    let written = class.annotation(MANAGED)?;
     let mut changed = class.clone();
     let annotations = changed.metadata.annotations.get_or_insert_default();
-    if storage::annotation(&class.metadata, IS_DEFAULT_CLASS) == Some(written) {
+    if class.annotation(IS_DEFAULT_CLASS) == Some(written) {
         annotations.extend(marks(is_default));
     } else {
         annotations.remove(MANAGED);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume, PersistentVolumeSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use pintle_client::{InformerEvent, Patch};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::{at, entries, text};
 use pintle_kube_types::snapshot::{self, COPY_BYTES, COPY_METHOD, COPY_TIME};
 use pintle_kube_types::storage::{self, LOCAL_DRIVER};
@@ -42,21 +43,21 @@ impl Snapshotter {
     pub(super) fn start(host: &mut Host, api: SnapshotApi) {
         let (queue, contents) = (WorkQueue::new(), api.client.dyn_informer(&CONTENTS));
         contents.add_index(BY_VOLUME, |it| {
-            vec![handle(at(&it.object, "/spec"), objects::uid(&it.metadata))]
+            vec![handle(at(&it.object, "/spec"), it.uid())]
         });
         let changed = queue.clone();
         api.watch(host, &CONTENTS, move |content| {
             if at(&content.object, "/spec/driver") == LOCAL_DRIVER {
-                changed.add(objects::name(&content.metadata).to_owned());
+                changed.add(content.name().to_owned());
             }
         });
         let changed = queue.clone();
         host.watch(
             &api.client.informer(),
             move |event: InformerEvent<PersistentVolume>| {
-                let name = objects::latest(&event).map_or("", |it| objects::name(&it.metadata));
+                let name = objects::latest(&event).map_or("", |it| it.name());
                 for content in contents.by_index(BY_VOLUME, name) {
-                    changed.add(objects::name(&content.metadata).to_owned());
+                    changed.add(content.name().to_owned());
                 }
             },
         );
@@ -166,8 +167,8 @@ impl Snapshotter {
         content: &mut Value,
         volume: &PersistentVolume,
     ) -> Result<(), ReconcileError> {
-        let (api, name) = (&self.api, objects::name(&volume.metadata));
-        let reported = |key| storage::annotation(&volume.metadata, key).unwrap_or_default();
+        let (api, name) = (&self.api, volume.name());
+        let reported = |key| volume.annotation(key).unwrap_or_default();
         // The scheduler reserves the capacity on the node's disk.
         let mib = reported(COPY_BYTES)
             .parse()

@@ -11,6 +11,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule};
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, InformerEvent};
+use pintle_kube_types::access::prelude::*;
 
 use super::snapshot_api::CONTENTS;
 use crate::node::uptime::Uptime;
@@ -34,7 +35,7 @@ impl ControllerLease {
     pub(super) fn start(host: &mut Host, client: Client, uptime: Uptime) -> Arc<Self> {
         let leases = client.informer::<Lease>();
         leases.add_index(LEASE, |it| {
-            Vec::from_iter((objects::name(&it.metadata) == LEASE).then(String::new))
+            Vec::from_iter((it.name() == LEASE).then(String::new))
         });
         let this = Arc::new(Self {
             client,
@@ -47,9 +48,9 @@ impl ControllerLease {
     }
 
     fn note_renewal(&self, event: &InformerEvent<Lease>) {
-        let lease = objects::latest(event).filter(|it| objects::name(&it.metadata) == LEASE);
+        let lease = objects::latest(event).filter(|it| it.name() == LEASE);
         let Some(lease) = lease else { return };
-        let (mut renewed, namespace) = (self.renewed.lock(), objects::namespace(&lease.metadata));
+        let (mut renewed, namespace) = (self.renewed.lock(), lease.namespace());
         if matches!(event, InformerEvent::Deleted(_)) {
             renewed.remove(namespace);
         } else {
@@ -59,8 +60,7 @@ impl ControllerLease {
 
     pub(super) async fn is_held(&self) -> bool {
         for lease in self.leases.by_index(LEASE, "") {
-            if self.is_current(&lease) && self.is_trusted(objects::namespace(&lease.metadata)).await
-            {
+            if self.is_current(&lease) && self.is_trusted(lease.namespace()).await {
                 return true;
             }
         }
@@ -68,7 +68,7 @@ impl ControllerLease {
     }
 
     fn is_current(&self, lease: &Lease) -> bool {
-        let namespace = objects::namespace(&lease.metadata);
+        let namespace = lease.namespace();
         let seen = self.renewed.lock().get(namespace).copied();
         // Without an entry, its event is still to be handled.
         let is_recent = seen.is_none_or(|seen| self.uptime.now() < seen + TIMEOUT);

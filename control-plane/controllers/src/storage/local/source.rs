@@ -80,7 +80,7 @@ pub(super) fn set(volume: &mut PersistentVolume, source: &str, restore_size: Opt
 
 /// How a populated volume was copied.
 pub(super) fn method(volume: &PersistentVolume) -> &'static str {
-    match storage::annotation(&volume.metadata, COPY_METHOD) {
+    match volume.annotation(COPY_METHOD) {
         Some("reflink") => "reflink",
         _ => "copy",
     }
@@ -89,7 +89,7 @@ pub(super) fn method(volume: &PersistentVolume) -> &'static str {
 /// Why a copy makes no progress, or has lost its data.
 pub(super) fn obstacle(client: &Client, volume: &PersistentVolume) -> Option<String> {
     let name = storage::local_node(volume)?;
-    if let Some(error) = storage::annotation(&volume.metadata, COPY_ERROR) {
+    if let Some(error) = volume.annotation(COPY_ERROR) {
         return Some(format!("node {name}: {error:.MAX_ERROR$}"));
     }
     let node = client.informer::<Node>().get(name);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_FINALIZER};
 use pintle_kube_types::volume_move::{is_moving, nodes_with_copies};
 
@@ -53,14 +54,14 @@ impl Reclaimer {
         });
         host.enqueue(&this.volumes, &queue, |event| {
             let volume = objects::latest(event)?;
-            storage::local_node(volume).map(|_| objects::name(&volume.metadata).to_owned())
+            storage::local_node(volume).map(|_| volume.name().to_owned())
         });
         {
             let (queue, volumes) = (queue.clone(), this.volumes.clone());
             host.watch(&this.nodes, move |event| {
                 if let InformerEvent::Added(node) | InformerEvent::Deleted(node) = &event {
-                    for volume in volumes.by_index(BY_NODE, objects::name(&node.metadata)) {
-                        queue.add(objects::name(&volume.metadata).to_owned());
+                    for volume in volumes.by_index(BY_NODE, node.name()) {
+                        queue.add(volume.name().to_owned());
                     }
                 }
             });
@@ -81,7 +82,7 @@ impl Reclaimer {
             precondition_resource_version: volume.metadata.resource_version.clone(),
             ..DeleteParams::default()
         };
-        let name = objects::name(&volume.metadata);
+        let name = volume.name();
         let deleted = self.client.delete::<PersistentVolume>(None, name, &params);
         match deleted.await {
             Err(error) if !error.is_not_found() => Err(error.into()),
@@ -91,7 +92,7 @@ impl Reclaimer {
 
     fn missing_node(&self, volume: &PersistentVolume, node: &str) -> Notice {
         const REASON: &str = "VolumeNodeNotFound";
-        let name = objects::name(&volume.metadata);
+        let name = volume.name();
         let fact = format!("volume {name} is on node {node:?}, which does not exist");
         let claim = shared::claim_key(volume).and_then(|key| self.claims.get(&key));
         if let Some(claim) = claim.filter(|claim| storage::is_reserved_for(volume, claim)) {
@@ -154,7 +155,7 @@ fn decide(volume: &PersistentVolume, node_exists: bool) -> Action {
             Action::None
         };
     }
-    let has_data = storage::annotation(meta, LOCAL_CREATED).is_some();
+    let has_data = meta.annotation(LOCAL_CREATED).is_some();
     if !has_finalizer {
         Action::AddFinalizer
     } else if is_reclaimed && (node_exists || !has_data) {

@@ -26,7 +26,7 @@ use pintle_kube_types::{Quantity, resource_list};
 use pintle_reason as reason;
 
 use super::metrics::{ReadError, Sample, Source};
-use crate::runtime::{objects, pods};
+use crate::runtime::pods;
 
 /// For this long after a pod's start, its CPU usage counts only if it was ready throughout the sample.
 const CPU_INITIALIZATION: SignedDuration = SignedDuration::from_mins(5);
@@ -254,9 +254,9 @@ impl Workload<'_> {
             samples.iter().map(|it| (&*it.name, it)).collect();
         let (mut ready, mut unready, mut missing) = (0_usize, Vec::new(), Vec::new());
         for pod in self.pods {
-            let (name, phase) = (objects::name(&pod.metadata), pods::phase(pod));
+            let (name, phase) = (pod.name(), pods::phase(pod));
             let is_starting = |sample: &&Sample| resource == "cpu" && self.is_starting(pod, sample);
-            if pods::is_terminating(pod) || phase == "Failed" {
+            if pod.is_deleting() || phase == "Failed" {
                 samples.remove(name);
             } else if phase == "Pending" || samples.get(name).is_some_and(is_starting) {
                 samples.remove(name);
@@ -274,9 +274,10 @@ impl Workload<'_> {
         let goal = if let Some(average) = milli(target.average_value.as_ref()) {
             Goal::Average(average)
         } else {
-            let requests = self.pods.iter().map(|pod| {
-                request(pod, resource, container).map(|it| (objects::name(&pod.metadata), it))
-            });
+            let requests = self
+                .pods
+                .iter()
+                .map(|pod| request(pod, resource, container).map(|it| (pod.name(), it)));
             let percentage = target.average_utilization.unwrap_or(1);
             Goal::Utilization(percentage, requests.collect::<Result<_, _>>()?)
         };
@@ -407,7 +408,7 @@ impl Goal<'_> {
 
 /// The request of one container, or of the pod: its own, or else the sum over its containers and sidecars.
 fn request(pod: &PodView, resource: &str, container: Option<&str>) -> Result<i64, Error> {
-    let name = || objects::name(&pod.metadata).to_owned();
+    let name = || pod.name().to_owned();
     let spec = pod.spec.as_ref().ok_or(Error::NoMatch)?;
     let own = spec
         .resources

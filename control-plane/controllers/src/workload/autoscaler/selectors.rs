@@ -7,8 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::PodView;
 use pintle_kube_types::LabelSelector;
-
-use crate::runtime::objects::{name, namespace};
+use pintle_kube_types::access::prelude::*;
 
 /// By namespace and name; `None` until the target has been read.
 #[derive(Default)]
@@ -17,25 +16,25 @@ pub(super) struct Selectors(Mutex<HashMap<String, BTreeMap<String, Option<LabelS
 impl Selectors {
     pub(super) fn add(&self, hpa: &ObjectMeta) {
         let mut all = self.0.lock();
-        let own = all.entry(namespace(hpa).to_owned()).or_default();
-        own.insert(name(hpa).to_owned(), None);
+        let own = all.entry(hpa.namespace().to_owned()).or_default();
+        own.insert(hpa.name().to_owned(), None);
     }
 
     /// Does nothing once the autoscaler was removed, which its task may not have noticed yet.
     pub(super) fn set(&self, hpa: &ObjectMeta, selector: Option<LabelSelector>) {
         let mut all = self.0.lock();
-        let own = all.get_mut(namespace(hpa));
-        if let Some(known) = own.and_then(|own| own.get_mut(name(hpa))) {
+        let own = all.get_mut(hpa.namespace());
+        if let Some(known) = own.and_then(|own| own.get_mut(hpa.name())) {
             *known = selector;
         }
     }
 
     pub(super) fn remove(&self, hpa: &ObjectMeta) {
         let mut all = self.0.lock();
-        if let Some(own) = all.get_mut(namespace(hpa)) {
-            own.remove(name(hpa));
+        if let Some(own) = all.get_mut(hpa.namespace()) {
+            own.remove(hpa.name());
             if own.is_empty() {
-                all.remove(namespace(hpa));
+                all.remove(hpa.namespace());
             }
         }
     }

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cron::{Schedule, time_zone_from};
 use pintle_util::sort::Order as _;
 
@@ -44,7 +45,7 @@ pub(super) fn plan(
         ..Plan::default()
     };
     let active = plan.observe(cron_job, jobs, now);
-    if cron_job.metadata.deletion_timestamp.is_some() {
+    if cron_job.is_deleting() {
         return plan;
     }
     plan.prune(jobs, "Complete", spec.successful_jobs_history_limit);
@@ -122,7 +123,7 @@ impl Plan {
                         .as_ref()
                         .is_none_or(|all| !all.contains_key(SCHEDULED))
                 {
-                    let name = objects::name(&job.metadata);
+                    let name = job.name();
                     let message =
                         format!("Saw a job that the controller did not create or forgot: {name}");
                     self.events.push(("Warning", "UnexpectedJob", message));
@@ -165,8 +166,7 @@ impl Plan {
     fn prune(&mut self, jobs: &[Arc<Job>], type_: &str, limit: Option<i32>) {
         let mut history = jobs.to_vec();
         history.retain(|job| {
-            job.metadata.deletion_timestamp.is_none()
-                && finished(job).is_some_and(|end| end.type_ == type_)
+            !job.is_deleting() && finished(job).is_some_and(|end| end.type_ == type_)
         });
         history.order_by_key(|job| job.status.as_ref()?.start_time.clone());
         let limit = limit
@@ -225,11 +225,7 @@ fn new_job(cron_job: &CronJob, time: Timestamp, zone: &TimeZone) -> Job {
     annotations.insert(SCHEDULED.to_owned(), scheduled.replace("+00:00", "Z"));
     Job {
         metadata: ObjectMeta {
-            name: Some(format!(
-                "{}-{}",
-                objects::name(&cron_job.metadata),
-                time.as_second() / 60
-            )),
+            name: Some(format!("{}-{}", cron_job.name(), time.as_second() / 60)),
             namespace: cron_job.metadata.namespace.clone(),
             labels: meta.labels,
             annotations: Some(annotations),

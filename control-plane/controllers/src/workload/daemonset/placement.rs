@@ -4,10 +4,11 @@ use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, Taint, Toleration,
 };
 use pintle_client::PodView;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::placement;
 
 use crate::runtime::pod_control::pinned_to;
-use crate::runtime::{objects, pods};
+use crate::runtime::pods;
 
 const NODE_NAME: &str = "metadata.name";
 
@@ -21,7 +22,7 @@ pub(super) enum Fit {
 }
 
 pub(super) fn fit(pod: &Pod, node: &Node) -> Fit {
-    let name = objects::name(&node.metadata);
+    let name = node.name();
     let repels = |effect: &str| {
         taints(node)
             .iter()

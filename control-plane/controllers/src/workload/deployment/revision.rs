@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_kube_types::access::prelude::*;
 
 /// The revision of a deployment or of one of its replica sets.
 pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -31,17 +32,13 @@ fn not_copied(key: &str) -> bool {
     .contains(&key)
 }
 
-fn annotation<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
-    meta.annotations.as_ref()?.get(key).map(String::as_str)
-}
-
 fn number(meta: &ObjectMeta, key: &str) -> Option<i32> {
-    annotation(meta, key)?.parse().ok()
+    meta.annotation(key)?.parse().ok()
 }
 
 /// The revision an object carries; 0 if none.
 pub(crate) fn revision_of(meta: &ObjectMeta) -> i64 {
-    annotation(meta, REVISION)
+    meta.annotation(REVISION)
         .and_then(|text| text.parse().ok())
         .unwrap_or(0)
 }
@@ -156,20 +153,20 @@ mod tests {
             ..ReplicaSet::default()
         };
         assert!(sync_annotations(&deployment, &mut rs, 3));
-        assert_eq!(annotation(&rs.metadata, REVISION), Some("3"));
-        assert_eq!(annotation(&rs.metadata, REVISION_HISTORY), Some("1"));
+        assert_eq!(rs.annotation(REVISION), Some("3"));
+        assert_eq!(rs.annotation(REVISION_HISTORY), Some("1"));
         assert_eq!(
-            annotation(&rs.metadata, "kubernetes.io/change-cause"),
+            rs.annotation("kubernetes.io/change-cause"),
             Some("back to 1.27")
         );
-        assert_eq!(annotation(&rs.metadata, LAST_APPLIED), None);
+        assert_eq!(rs.annotation(LAST_APPLIED), None);
         assert!(!sync_annotations(&deployment, &mut rs, 3));
         assert!(
             !sync_annotations(&deployment, &mut rs, 2),
             "never backwards"
         );
         assert!(sync_annotations(&deployment, &mut rs, 5));
-        assert_eq!(annotation(&rs.metadata, REVISION_HISTORY), Some("1,3"));
+        assert_eq!(rs.annotation(REVISION_HISTORY), Some("1,3"));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::Order as _;
 
 use super::revision;
@@ -110,7 +111,7 @@ pub(crate) fn status_replicas(rs: &ReplicaSet) -> i32 {
 }
 
 fn name(rs: &ReplicaSet) -> &str {
-    rs.metadata.name.as_deref().unwrap_or_default()
+    rs.name()
 }
 
 fn created(rs: &ReplicaSet) -> (jiff::Timestamp, &str) {

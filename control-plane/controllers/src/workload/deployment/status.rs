@@ -219,10 +219,7 @@ pub(crate) fn rollout<R: AsRef<ReplicaSet>>(
     if progress_deadline(deployment).is_some() && !finished_before {
         let subject = match new.and_then(|rs| rs.metadata.name.as_deref()) {
             Some(name) => format!("ReplicaSet \"{name}\""),
-            None => format!(
-                "Deployment \"{}\"",
-                deployment.metadata.name.as_deref().unwrap_or_default()
-            ),
+            None => format!("Deployment \"{}\"", deployment.name()),
         };
         if is_complete(deployment, &status) {
             let message = format!("{subject} has successfully progressed.");

@@ -12,7 +12,7 @@ use pintle_client::PodView;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector;
 
-use crate::runtime::{objects, pods};
+use crate::runtime::objects;
 use crate::workload::deployment::scaled;
 
 /// How long an eviction that was allowed counts before its pod is deleted.
@@ -88,8 +88,8 @@ pub(super) fn still_disrupted(
     let Some(listed) = listed.filter(|listed| !listed.is_empty()) else {
         return (kept, again);
     };
-    for pod in covered.iter().filter(|pod| !pods::is_terminating(pod)) {
-        let name = objects::name(&pod.metadata);
+    for pod in covered.iter().filter(|pod| !pod.is_deleting()) {
+        let name = pod.name();
         let Some(time) = listed.get(name) else {
             continue;
         };
@@ -109,11 +109,7 @@ pub(super) fn still_disrupted(
 pub(super) fn healthy(covered: &[Arc<PodView>], disrupted: &Disrupted) -> i32 {
     let count = covered
         .iter()
-        .filter(|pod| {
-            !pods::is_terminating(pod)
-                && !disrupted.contains_key(objects::name(&pod.metadata))
-                && pod.is_ready()
-        })
+        .filter(|pod| !pod.is_deleting() && !disrupted.contains_key(pod.name()) && pod.is_ready())
         .count();
     i32::try_from(count).unwrap_or(i32::MAX)
 }
@@ -284,7 +280,7 @@ mod tests {
         ];
         let mut late = Vec::new();
         let (disrupted, again) = still_disrupted(&budget, &covered, now(), |pod| {
-            late.push(objects::name(&pod.metadata).to_owned());
+            late.push(pod.name().to_owned());
         });
         assert_eq!(disrupted.keys().collect::<Vec<_>>(), ["a"]);
         assert_eq!(again, Some(Duration::from_secs(90)));

@@ -8,7 +8,6 @@ use pintle_client::{Informer, Kind, from_object};
 use pintle_kube_types::access::prelude::*;
 
 use super::{Disruption, FiguresError};
-use crate::runtime::objects;
 
 fn group(owner: &OwnerReference) -> &str {
     owner
@@ -23,7 +22,7 @@ fn resolve<K: Kind>(
     owner: &OwnerReference,
 ) -> Option<Arc<K>> {
     let found = cache.get(&format!("{namespace}/{}", owner.name))?;
-    (objects::uid(found.metadata()) == owner.uid).then_some(found)
+    (found.metadata().uid() == owner.uid).then_some(found)
 }
 
 impl Disruption {
@@ -77,7 +76,7 @@ impl Disruption {
             match read.await.and_then(|it| from_object::<Scale>(&it)) {
                 Ok(scale) => {
                     let replicas = scale.spec.and_then(|it| it.replicas).unwrap_or(0);
-                    return Ok((objects::uid(&scale.metadata) == owner.uid).then_some(replicas));
+                    return Ok((scale.metadata.uid() == owner.uid).then_some(replicas));
                 }
                 Err(error) if error.is_no_such_resource() => {}
                 Err(error) if error.is_not_found() => return Ok(None),

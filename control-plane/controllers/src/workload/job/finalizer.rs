@@ -38,7 +38,7 @@ pub(super) async fn remove(client: &Client, pod: &PodView) -> Result<u64, Status
     }
     let patch = Patch::Strategic(patch);
     match client
-        .patch::<PodView>(meta.namespace.as_deref(), objects::name(meta), &patch, None)
+        .patch::<PodView>(meta.namespace.as_deref(), meta.name(), &patch, None)
         .await
     {
         // A patch that completes a deletion may return the pod at its previous revision.
@@ -77,7 +77,7 @@ impl Orphans {
             if let Some(job) = new.or(old)
                 && !new.is_some_and(tracks_pods)
             {
-                for pod in this.pods.by_owner(objects::uid(&job.metadata)) {
+                for pod in this.pods.by_owner(job.uid()) {
                     this.enqueue(&pod);
                 }
             }
@@ -86,7 +86,7 @@ impl Orphans {
             if let (_, Some(Namespace { metadata, .. })) = objects::sides(event)
                 && metadata.deletion_timestamp.is_some()
             {
-                for pod in this.pods.list_namespace(objects::name(metadata)) {
+                for pod in this.pods.list_namespace(metadata.name()) {
                     this.enqueue(&pod);
                 }
             }
@@ -112,16 +112,13 @@ impl Reconcile for Orphans {
         let Some(pod) = self.pods.get(key).filter(|pod| is_set(pod)) else {
             return Ok(());
         };
-        let namespace = self.namespaces.get(objects::namespace(&pod.metadata));
-        let blocks_namespace = pods::is_terminating(&pod)
-            && namespace.is_some_and(|it| it.metadata.deletion_timestamp.is_some());
+        let namespace = self.namespaces.get(pod.namespace());
+        let blocks_namespace = pod.is_deleting() && namespace.is_some_and(|it| it.is_deleting());
         if let Some(owner) = pod.controller().filter(|_| !blocks_namespace) {
             let cached = self.jobs.get(&objects::sibling(&pod.metadata, &owner.name));
             if owner.kind != "Job"
                 || owner.api_version != "batch/v1"
-                || cached.is_some_and(|job| {
-                    objects::uid(&job.metadata) == owner.uid && tracks_pods(&job)
-                })
+                || cached.is_some_and(|job| job.uid() == owner.uid && tracks_pods(&job))
             {
                 return Ok(());
             }

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use crate::runtime::harness::{Host, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner, pods};
+use crate::runtime::{owner, pods};
 
 fn queue(job: &Job) -> Option<&str> {
     let template = job.spec.as_ref()?.template.metadata.as_ref();
@@ -40,7 +40,7 @@ pub(super) fn watch(host: &mut Host, groups: &Informer<PodGroup>, jobs: WorkQueu
         if let InformerEvent::Deleted(group) = event
             && let Some(job) = group.controller().filter(|it| it.kind == "Job")
         {
-            let namespace = group.metadata.namespace.as_deref().unwrap_or_default();
+            let namespace = group.namespace();
             jobs.add(format!("{namespace}/{}", job.name));
         }
     });
@@ -52,8 +52,7 @@ pub(super) async fn sync(
     groups: &Informer<PodGroup>,
     job: &Job,
 ) -> Result<(), Status> {
-    let Some(min_count) = gang_size(job).filter(|_| job.metadata.deletion_timestamp.is_none())
-    else {
+    let Some(min_count) = gang_size(job).filter(|_| !job.is_deleting()) else {
         return Ok(());
     };
     let metadata = ObjectMeta {
@@ -68,7 +67,7 @@ pub(super) async fn sync(
         Some(group) if queue_name(&group.metadata) == queue(job) => return Ok(()),
         Some(_) => {
             let patch = Patch::Merge(json!({"metadata": {"labels": {QUEUE_LABEL: queue(job)}}}));
-            let (namespace, name) = (metadata.namespace.as_deref(), objects::name(&metadata));
+            let (namespace, name) = (metadata.namespace.as_deref(), metadata.name());
             client.patch(namespace, name, &patch, None).await
         }
         None => {

@@ -12,6 +12,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use pintle_client::{Client, Informer, ListParams, PodView, to_object};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::at;
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::scheduling::{finished_members, gang_size, group_name};
@@ -73,7 +74,7 @@ impl GangQuota {
         plan: &mut Plan,
         sample: &mut Option<Sample>,
     ) -> Result<Decision<'_>, Status> {
-        let namespace = objects::namespace(&job.metadata);
+        let namespace = job.namespace();
         if plan.create.is_empty() || self.quotas.list_namespace(namespace).is_empty() {
             return Ok(Decision::Proceed(None));
         }

@@ -19,7 +19,7 @@ use super::tally::{self, Outcome, Tally, awaits_termination};
 use super::{finalizer, gang};
 use crate::runtime::adoption::Owner;
 use crate::runtime::pod_control::{BURST, new_pod};
-use crate::runtime::{objects, pods};
+use crate::runtime::pods;
 use crate::workload::replica::{count, nonzero};
 
 /// The conditions that fix a Job's result. `Complete` or `Failed` follows once its pods have ended.
@@ -68,7 +68,7 @@ pub(super) fn plan(
     status.ready = Some(count(active.iter().filter(|pod| pod.is_ready())));
     status.terminating = Some(count(
         pods.iter()
-            .filter(|pod| pods::is_terminating(pod) && !pod.has_ended()),
+            .filter(|pod| pod.is_deleting() && !pod.has_ended()),
     ));
     if is_indexed(spec) {
         // The API lets the counter fall only while the Job is elastic.
@@ -262,7 +262,7 @@ impl Planner<'_> {
                 _ => &mut uncounted.failed,
             };
             uids.get_or_insert_default()
-                .push(objects::uid(&tracked.pod.metadata).to_owned());
+                .push(tracked.pod.uid().to_owned());
         }
         if self.spec.backoff_limit_per_index.is_none() {
             self.plan.backoff.observe(finished);

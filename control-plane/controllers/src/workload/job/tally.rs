@@ -12,7 +12,7 @@ use pintle_util::sort::Order as _;
 use super::finalizer;
 use super::indexed::{self, Failures};
 use super::policy::{self, Action};
-use crate::runtime::{objects, pods};
+use crate::runtime::pods;
 use crate::workload::replica::count;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(super) fn settle(status: &mut JobStatus, pods: &[Arc<PodView>]) {
     let held: HashSet<&str> = pods
         .iter()
         .filter(|pod| finalizer::is_set(pod))
-        .map(|pod| objects::uid(&pod.metadata))
+        .map(|pod| pod.uid())
         .collect();
     let uncounted = status.uncounted_terminated_pods.get_or_insert_default();
     for (uids, counter) in [
@@ -84,10 +84,10 @@ impl<'a> Tally<'a> {
             retries: HashMap::new(),
         };
         for pod in pods.iter().filter(|pod| finalizer::is_set(pod)) {
-            let (uid, index) = (objects::uid(&pod.metadata), indexed::index(spec, pod));
+            let (uid, index) = (pod.uid(), indexed::index(spec, pod));
             let outcome = if pods::phase(pod) == "Succeeded" && !failed.contains(uid) {
                 Outcome::Succeeded
-            } else if pod.has_ended() || (pods::is_terminating(pod) && !awaits_termination(spec)) {
+            } else if pod.has_ended() || (pod.is_deleting() && !awaits_termination(spec)) {
                 Outcome::Failed(policy::on_failure(spec, pod))
             } else {
                 Outcome::Running

@@ -71,7 +71,7 @@ impl Reconcile for TtlAfterFinished {
         // Until its CronJob has recorded the run, only the Job's name keeps it from being repeated.
         if let Some(owner) = meta.controller()
             && let Some(cron_job) = self.cron_jobs.get(&objects::sibling(meta, &owner.name))
-            && objects::uid(&cron_job.metadata) == owner.uid
+            && cron_job.uid() == owner.uid
             && unrecorded_run(&cron_job, &job, self.clock.now()).is_some()
         {
             return Err(ReconcileError::Stale);
@@ -84,7 +84,7 @@ impl Reconcile for TtlAfterFinished {
         };
         match self
             .client
-            .delete::<Job>(meta.namespace.as_deref(), objects::name(meta), &params)
+            .delete::<Job>(meta.namespace.as_deref(), meta.name(), &params)
             .await
         {
             Err(error) if !error.is_not_found() => Err(error.into()),

@@ -36,7 +36,7 @@ impl Replicated for ReplicaSet {
 
     fn selects(&self, pod: &dyn Meta) -> bool {
         let spec = &self.spec;
-        !selector::is_empty(&spec.selector) && selector::matches(&spec.selector, pod.labels())
+        !selector::is_empty(&spec.selector) && selector::matches(&spec.selector, Some(pod.labels()))
     }
 
     fn as_replica_set(&self) -> Cow<'_, ReplicaSet> {
@@ -82,7 +82,7 @@ impl Replicated for ReplicationController {
 
     fn selects(&self, pod: &dyn Meta) -> bool {
         let wanted = self.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-        wanted.is_some_and(|wanted| selector::contains_all(wanted, pod.labels()))
+        wanted.is_some_and(|wanted| selector::contains_all(wanted, Some(pod.labels())))
     }
 
     fn as_replica_set(&self) -> Cow<'_, ReplicaSet> {

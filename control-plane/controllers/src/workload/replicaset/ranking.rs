@@ -51,7 +51,7 @@ impl Rank {
             ready_since: pods::ready_since(pod),
             restarts: restarts(pod),
             created: pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
-            uid: pod.metadata.uid.clone().unwrap_or_default(),
+            uid: pod.uid().to_owned(),
         }
     }
 
@@ -195,7 +195,7 @@ mod tests {
         let mut names = Vec::new();
         while !pods.is_empty() {
             let next = victims(&pods, &related, 1, at(100_000));
-            let name = next[0].metadata.name.clone().unwrap_or_default();
+            let name = next[0].name().to_owned();
             pods.retain(|pod| pod.metadata.name.as_ref() != Some(&name));
             names.push(name);
         }

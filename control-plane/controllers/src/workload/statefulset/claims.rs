@@ -25,7 +25,7 @@ fn templates(spec: &StatefulSetSpec) -> &[PersistentVolumeClaim] {
 
 /// `TEMPLATE-SET-ORDINAL` for a pod's name, `TEMPLATE-SET` for a set's.
 fn claim_name(template: &PersistentVolumeClaim, owner: &str) -> String {
-    format!("{}-{owner}", objects::name(&template.metadata))
+    format!("{}-{owner}", template.name())
 }
 
 /// Queues a set when one of its claims appears, goes, or gets other owners.
@@ -37,7 +37,7 @@ pub(super) fn watch(
 ) {
     sets.add_index(BY_CLAIM_PREFIX, |set| {
         let templates = templates(&set.spec).iter();
-        let names = templates.map(|template| claim_name(template, objects::name(&set.metadata)));
+        let names = templates.map(|template| claim_name(template, set.name()));
         names
             .map(|name| objects::sibling(&set.metadata, &name))
             .collect()
@@ -65,7 +65,7 @@ pub(super) fn add_volumes(set: &StatefulSetSpec, pod_name: &str, pod: &mut PodSp
     }
     let mut volumes: Vec<Volume> = Vec::new();
     let claimed = templates.iter().map(|template| Volume {
-        name: objects::name(&template.metadata).to_owned(),
+        name: template.name().to_owned(),
         persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
             claim_name: claim_name(template, pod_name),
             read_only: None,
@@ -216,7 +216,7 @@ impl StatefulSets {
                 }
                 continue;
             };
-            if claim.metadata.deletion_timestamp.is_some() {
+            if claim.is_deleting() {
                 failed(&format_args!("pvc {name} is being deleted"));
                 return Ok(false);
             }
@@ -230,10 +230,10 @@ impl StatefulSets {
     /// Recreates the missing claims of pods that have not started.
     pub(super) async fn restore_claims(&self, set: &Observed<'_>) -> Result<(), ReconcileError> {
         for pod in set.pods.range(set.goal.ordinals.clone()).map(|it| it.1) {
-            let name = objects::name(&pod.metadata);
+            let name = pod.name();
             let is_missing = |template| self.claims.get(&set.claim_key(template, name)).is_none();
             if pods::phase(pod) == "Pending"
-                && !pods::is_terminating(pod)
+                && !pod.is_deleting()
                 && templates(set.spec).iter().any(is_missing)
             {
                 let pod = owner::controller_reference(&**pod);
@@ -275,7 +275,7 @@ impl StatefulSets {
                     let message = format!(
                         "PersistentVolumeClaim {} has a conflicting OwnerReference that acts as a \
                          managing controller, the retention policy is ignored for this claim",
-                        objects::name(meta)
+                        meta.name()
                     );
                     let subject = set.owner.subject.clone();
                     let recorder = &self.control.recorder;
@@ -311,7 +311,7 @@ impl StatefulSets {
         if !stored.is_some_and(|it| {
             it.metadata.uid == set.owner.meta.uid
                 && it.metadata.generation == set.owner.meta.generation
-                && it.metadata.deletion_timestamp.is_none()
+                && !it.is_deleting()
         }) {
             return Err(ReconcileError::Stale);
         }

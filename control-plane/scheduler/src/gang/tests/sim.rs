@@ -9,6 +9,7 @@ use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::transport::Body;
 use pintle_client::{Cacheable, DynamicObject, PodView};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::scheduling::{QUEUE_LABEL, group_name};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -327,7 +328,7 @@ impl Sim {
     /// Ends the terminating pods and replaces them. Returns how many.
     pub(super) fn replace_victims(&mut self) -> usize {
         let leaving = self.pods.iter();
-        let leaving = leaving.filter(|(_, (_, pod))| pod.metadata.deletion_timestamp.is_some());
+        let leaving = leaving.filter(|(_, (_, pod))| pod.is_deleting());
         let names: Vec<_> = leaving.map(|(name, _)| name.clone()).collect();
         for name in &names {
             // As with a ReplicaSet, the replacement is there first.
@@ -362,7 +363,7 @@ impl Sim {
     /// The names of a job's pods that are on nodes and not terminating.
     pub(super) fn running(&self, job: &str) -> Vec<String> {
         self.bound()
-            .filter(|(it, pod, _)| it.name == job && pod.metadata.deletion_timestamp.is_none())
+            .filter(|(it, pod, _)| it.name == job && !pod.is_deleting())
             .filter_map(|(_, pod, _)| pod.metadata.name.clone())
             .collect()
     }

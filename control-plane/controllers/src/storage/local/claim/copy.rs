@@ -5,6 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use pintle_client::object_key;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::quantity::{Format, Quantity};
 use pintle_kube_types::snapshot::{self, DataSource};
 use pintle_kube_types::storage;
@@ -53,7 +54,7 @@ impl Provisioner {
             {
                 this.queue.add(object_key(&claim.metadata));
                 if !snapshot::is_unpopulated(new) {
-                    let (name, method) = (objects::name(&new.metadata), source::method(new));
+                    let (name, method) = (new.name(), source::method(new));
                     let message = format!("Successfully provisioned volume {name} by {method}");
                     (this.reporter).record(Notice::normal(
                         &*claim,
@@ -74,7 +75,7 @@ impl Provisioner {
     ) -> Result<(), ReconcileError> {
         let mut reason = "ProvisioningFailed";
         let name = storage::local_volume_name(claim);
-        let namespace = objects::namespace(&claim.metadata);
+        let namespace = claim.namespace();
         let volume = match shared::live(&self.client, &name).await? {
             Some(volume) => Ok(volume),
             None => match Box::pin(source::resolve(&self.snapshots, namespace, from)).await {
@@ -129,7 +130,7 @@ impl Provisioner {
             return Err(refuse("is not in the allowedTopologies of the class"));
         }
         let mut volume = volume_for(claim, class, &node);
-        source::set(&mut volume, objects::name(&original.metadata), None);
+        source::set(&mut volume, original.name(), None);
         let _expanding = self.expanding.lock().await;
         if let Some(why) = self.lacks_room(claim, &volume).await? {
             return Err(Halt::Refused(format!("failed to create the volume: {why}")));

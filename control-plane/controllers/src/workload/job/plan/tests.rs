@@ -198,7 +198,7 @@ fn scaling_down_drops_the_highest_indexes() {
     (world.spec.completions, world.spec.parallelism) = (Some(2), Some(2));
     world.settle();
     assert_eq!(world.status().completed_indexes.as_deref(), Some("0"));
-    assert!(pods::is_active(&world.pods[0]) && pods::is_terminating(&world.pods[1]));
+    assert!(pods::is_active(&world.pods[0]) && world.pods[1].is_deleting());
 }
 
 #[test]
