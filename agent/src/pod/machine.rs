@@ -412,9 +412,8 @@ pub(crate) fn full_name(pod: &Pod) -> String {
 }
 
 /// The phase that the API has for a pod, if it is one that a pod never leaves.
-pub fn terminal_phase(pod: &Pod) -> Option<&'static str> {
-    let phase = pod.status.as_ref()?.phase.as_deref()?;
-    ["Succeeded", "Failed"].into_iter().find(|it| *it == phase)
+pub fn terminal_phase(pod: &Pod) -> Option<&str> {
+    pod.has_ended().then(|| pod.phase())
 }
 
 /// The action of the first `restartPolicyRules` entry that an exit code matches.

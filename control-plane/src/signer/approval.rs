@@ -69,10 +69,12 @@ fn check_address(
         return Err(format!("address {address} is in the cluster CIDR {cidr}"));
     }
     let reports = |node: &Node, only_internal: bool| {
-        let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
-        all.filter(|it| !only_internal || it.type_ == "InternalIP")
-            .filter_map(|it| it.address.parse::<IpAddr>().ok())
-            .any(|it| it.to_canonical() == address)
+        if only_internal {
+            return node.internal_ips().any(|own| own == address);
+        }
+        let all = node.status.or_zero().addresses.or_zero().iter();
+        all.filter_map(|entry| entry.address.parse::<IpAddr>().ok())
+            .any(|own| own.to_canonical() == address)
     };
     let is_own = |node: &Node| node.metadata.name.as_deref() == Some(name);
     let own = nodes.iter().find(|node| is_own(node));

@@ -17,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, ListParams, object_key};
 use pintle_kube_types::Status;
 use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::job;
 use pintle_kube_types::placement::{RETIRING, Simulation};
 
 /// The informers of a large cluster may have to decode all its pods first.
@@ -137,13 +138,7 @@ pub async fn list(
         status,
     } in client.list(namespace, &all).await?.0
     {
-        let mut conditions = status
-            .iter()
-            .flat_map(|status| &status.conditions)
-            .flatten();
-        let has_ended = conditions.any(|condition| {
-            matches!(&*condition.type_, "Complete" | "Failed") && condition.status == "True"
-        });
+        let has_ended = job::finished(status.or_zero()).is_some();
         if let Some(spec) = spec.filter(|_| !has_ended) {
             add(
                 "Job",

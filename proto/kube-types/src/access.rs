@@ -15,8 +15,8 @@ mod workload;
 mod zero;
 
 pub use condition::{ConditionFields, Conditions};
-pub use container::{ContainerFields, Containers, HostPort};
-pub use meta::{Meta, ObjectExt, controller_in};
+pub use container::{ContainerFields, Containers, HostPort, containers_in};
+pub use meta::{Meta, ObjectExt, controller_among, controller_in};
 pub use node::NodeFields;
 pub use pod::{PodFields, VolumeFields, is_terminal};
 pub use workload::{Workload, template_pointer};

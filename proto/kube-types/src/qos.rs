@@ -4,8 +4,9 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use serde_json::Value;
 
 use crate::Quantity;
+use crate::access::containers_in;
 use crate::access::prelude::*;
-use crate::lookup::{entries, items};
+use crate::lookup::entries;
 
 const RESOURCES: [&str; 2] = ["cpu", "memory"];
 
@@ -55,8 +56,7 @@ impl QosClass {
         {
             return Self::classify(amounts(spec));
         }
-        let containers = ["initContainers", "containers"].map(|list| items(&spec[list]));
-        Self::classify(containers.into_iter().flatten().flat_map(amounts))
+        Self::classify(containers_in(spec).flat_map(amounts))
     }
 
     /// From pairs of request and limit. A request defaults to its limit, and zero counts as unset.

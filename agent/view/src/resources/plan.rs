@@ -178,7 +178,7 @@ impl Plan<'_> {
         }
         let mut request = requested(container.resources.as_ref(), MEMORY);
         // A sidecar is not killed before the containers that it serves. For a regular container this changes nothing.
-        if container.restart_policy.as_deref() == Some("Always") {
+        if container.is_sidecar() {
             request = request.max(self.least_memory);
         }
         let share = self.in_proportion(request.saturating_add(self.spare_memory), 1000);

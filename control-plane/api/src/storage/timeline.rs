@@ -15,7 +15,7 @@ use serde::Deserialize;
 
 pub(crate) use self::clock::{Arrival, CommitClock};
 pub use self::endpoints::{ReadyEndpoints, Slice};
-pub use self::pod::{Conditions, PodSteps};
+pub use self::pod::{Condition, PodSteps};
 pub use self::workload::WorkloadSteps;
 use super::hub::Entry;
 use super::scan;

@@ -18,6 +18,7 @@ use pintle_api::auth::UserInfo;
 use pintle_api::config::ApiConfig;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::containers_in;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_config::{self, Spec};
@@ -423,9 +424,7 @@ fn declared_ports(pod: &Object) -> Vec<ExternalPort> {
     if spec["hostNetwork"] == true {
         return Vec::new();
     }
-    let containers = items(&spec["containers"]).iter();
-    let containers = containers.chain(items(&spec["initContainers"]));
-    let ports = containers.flat_map(|container| items(&container["ports"]));
+    let ports = containers_in(spec).flat_map(|container| items(&container["ports"]));
     let ports = ports.filter_map(|port| {
         let number = i32::try_from(port["hostPort"].as_i64()?).ok()?;
         ExternalPort::of_host(text(&port["hostIP"]), number, port["protocol"].as_str())

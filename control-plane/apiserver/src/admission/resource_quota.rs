@@ -21,7 +21,8 @@ use pintle_api::storage::lister::Lister;
 use pintle_api::storage::persist::Current;
 use pintle_api::storage::value::Encoded;
 use pintle_client::UserInfo;
-use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::access::containers_in;
+use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::{Object, Quantity, Status, quota};
 use pintle_macros::async_trait;
@@ -304,9 +305,7 @@ fn unspecified(name: &str, pod: &Object) -> Option<String> {
     {
         return None;
     }
-    let mut containers: Vec<_> = items(&spec["containers"])
-        .iter()
-        .chain(items(&spec["initContainers"]))
+    let mut containers: Vec<_> = containers_in(spec)
         .filter(|container| container["resources"][field][resource].is_null())
         .map(|container| text(&container["name"]))
         .collect();

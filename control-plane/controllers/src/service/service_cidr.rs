@@ -96,10 +96,7 @@ impl ServiceCidrs {
         };
         let conditions = &mut object.status.get_or_insert_default().conditions;
         let conditions = conditions.get_or_insert_default();
-        if conditions
-            .iter()
-            .any(|it| it.type_ == "Ready" && it.status == status)
-        {
+        if conditions.condition_status("Ready") == status {
             return Ok(());
         }
         conditions.retain(|it| it.type_ != "Ready");

@@ -2,6 +2,7 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use pintle_client::Patch;
+use pintle_kube_types::access::controller_among;
 use pintle_kube_types::{Object, Status};
 use serde_json::json;
 
@@ -85,7 +86,7 @@ impl Run<'_> {
     /// Whether the object's controller is in the cluster, and not by this restore.
     pub(super) async fn has_own_controller(&self, source: &Object) -> Result<bool, Status> {
         let references = source.owner_references();
-        let Some(reference) = references.iter().find(|it| it.controller == Some(true)) else {
+        let Some(reference) = controller_among(&references) else {
             return Ok(false);
         };
         let controller = self.owner(reference).await?;

@@ -6,6 +6,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use pintle_client::from_object;
+use pintle_kube_types::access::controller_among;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::access::template_pointer;
 use pintle_kube_types::lookup::{at, items, text};
@@ -198,8 +199,7 @@ pub(super) fn skip(
         return Ok(None);
     }
     let owners = object.owner_references();
-    let controller = owners.iter().find(|it| it.controller == Some(true));
-    let controller = controller.map(|it| it.kind.as_str());
+    let controller = controller_among(&owners).map(|owner| owner.kind.as_str());
     let has_finished = || -> Result<bool, Status> {
         Ok(if is(object, POD) {
             from_object::<Pod>(object)?.has_ended()

@@ -10,6 +10,7 @@ use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
 use pintle_client::{from_object, to_object};
 use pintle_kube_types::Object;
+use pintle_kube_types::access::{controller_among, is_terminal};
 use pintle_kube_types::names::dns1123_subdomain;
 use pintle_kube_types::storage::{LOCAL_CREATED, LOCAL_NODE, RESTORE_REQUESTED, SELECTED_NODE};
 use pintle_session::node_keys;
@@ -255,14 +256,8 @@ impl Edit<'_> {
             let Some(new) = self.successor(pod.str_at(&["spec", "nodeName"])) else {
                 continue;
             };
-            if !matches!(
-                pod.str_at(&["status", "phase"]),
-                Some("Succeeded" | "Failed")
-            ) {
-                let is_controlled = pod
-                    .owner_references()
-                    .iter()
-                    .any(|it| it.controller == Some(true));
+            if !pod.str_at(&["status", "phase"]).is_some_and(is_terminal) {
+                let is_controlled = controller_among(&pod.owner_references()).is_some();
                 if is_controlled || pod.deletion_timestamp().is_some() {
                     self.delete("pods", &pod.key());
                     continue;

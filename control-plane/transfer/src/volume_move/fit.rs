@@ -75,11 +75,7 @@ impl Group {
 
     /// Why a node cannot take the volumes.
     fn obstacle(&self, node: &Node) -> Option<String> {
-        let mut conditions = node
-            .status
-            .iter()
-            .flat_map(|it| it.conditions.iter().flatten());
-        if !conditions.any(|it| it.type_ == "Ready" && it.status == "True") {
+        if !node.is_ready() {
             return Some("is not Ready".to_owned());
         }
         if node
@@ -131,12 +127,7 @@ impl Group {
     /// The pods that need the volumes after the move. A running one without a controller ends with it.
     fn replacements(&self) -> Vec<Pod> {
         let returns = |pod: &&Pod| {
-            let mut owners = pod.metadata.owner_references.iter().flatten();
-            let is_pending = pod
-                .spec
-                .as_ref()
-                .is_some_and(|spec| spec.node_name.is_none());
-            !pod.is_deleting() && (is_pending || owners.any(|owner| owner.controller == Some(true)))
+            !pod.is_deleting() && (pod.node_name().is_empty() || pod.controller().is_some())
         };
         let pods = self.pods.iter().filter(returns);
         pods.map(workloads::replacement).collect()

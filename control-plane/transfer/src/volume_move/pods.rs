@@ -19,8 +19,7 @@ pub(super) fn uses(pod: &Pod, volume: &PersistentVolume) -> bool {
 
 /// Whether its eviction counts against a budget.
 fn is_healthy(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
-    !pod.is_deleting() && conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+    !pod.is_deleting() && pod.is_ready()
 }
 
 impl VolumeMoves {
@@ -51,14 +50,11 @@ impl VolumeMoves {
 
     /// Refuses a pod that would not return on another node.
     pub(super) async fn check_replaced(&self, record: &Move, pod: &Pod) -> Result<(), MoveError> {
-        let (key, mut owners) = (
-            object_key(&pod.metadata),
-            pod.metadata.owner_references.iter().flatten(),
-        );
+        let key = object_key(&pod.metadata);
         if pod.is_deleting() {
             return Ok(());
         }
-        let Some(owner) = owners.find(|it| it.controller == Some(true)) else {
+        let Some(owner) = pod.controller() else {
             if record.force {
                 return Ok(());
             }

@@ -1,8 +1,10 @@
 //! A pod's containers, and the host ports that they take.
 
 use k8s_openapi::api::core::v1::ContainerPort;
+use serde_json::Value;
 
 use super::OrZero as _;
+use crate::lookup;
 
 /// A container, or a projection of one.
 pub trait ContainerFields {
@@ -51,6 +53,12 @@ pub trait Containers {
     fn host_ports(&self) -> impl Iterator<Item = HostPort> {
         self.published_ports().filter_map(HostPort::of)
     }
+}
+
+/// The same as [`Containers::all_containers`], for a pod's `spec` as JSON.
+pub fn containers_in(spec: &Value) -> impl Iterator<Item = &Value> + Clone {
+    let init = lookup::items(&spec["initContainers"]).iter();
+    init.chain(lookup::items(&spec["containers"]))
 }
 
 /// A port that a pod takes on its node.

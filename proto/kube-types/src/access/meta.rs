@@ -49,12 +49,16 @@ pub trait Meta: Sync {
 
     /// The owner that manages the object.
     fn controller(&self) -> Option<&OwnerReference> {
-        let mut owners = self.owners().iter();
-        owners.find(|owner| owner.controller == Some(true))
+        controller_among(self.owners())
     }
 }
 
-/// The same as [`Meta::controller`], for `metadata` as JSON.
+/// The one of an object's owners that manages it.
+pub fn controller_among(owners: &[OwnerReference]) -> Option<&OwnerReference> {
+    owners.iter().find(|owner| owner.controller == Some(true))
+}
+
+/// The same for `metadata` as JSON.
 pub fn controller_in(metadata: &Value) -> Option<&Value> {
     let mut owners = lookup::items(&metadata["ownerReferences"]).iter();
     owners.find(|owner| owner["controller"] == true)

@@ -5,7 +5,8 @@
 use serde_json::{Map, Value, json};
 
 use super::{default, default_nonzero, each, is_unset, object_at, str_of};
-use crate::lookup::{entries, items};
+use crate::access::containers_in;
+use crate::lookup::entries;
 use crate::object::object_entry;
 use crate::resource_list;
 
@@ -199,11 +200,11 @@ pub fn pod_level_resources(spec: &mut Map<String, Value>) {
     }
     pod_level_requests(spec);
     let resources = object_entry(spec, "resources");
-    let lists = ["containers", "initContainers"].map(|list| items(&containers[list]));
+
     for (name, request) in resource_list::parse(resources.get("requests").unwrap_or_default()) {
         let is_limited = |container: &Value| !container["resources"]["limits"][&name].is_null();
         if resource_list::is_pod_level(&name)
-            && lists.into_iter().flatten().all(is_limited)
+            && containers_in(&containers).all(is_limited)
             && let Some(total) = limits.get(&name)
         {
             let limit = if request > *total { request } else { *total };

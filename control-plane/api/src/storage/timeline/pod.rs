@@ -2,7 +2,9 @@
 
 use std::borrow::Cow;
 
+use pintle_kube_types::access::ConditionFields;
 use pintle_kube_types::access::is_terminal;
+use pintle_kube_types::access::prelude::*;
 use serde::Deserialize;
 
 use super::{Step, push_bounded};
@@ -42,24 +44,34 @@ const READS: [&str; 4] = [
     "/status/conditions",
 ];
 
-/// The `status.conditions` of a pod or node.
+/// A condition of a pod or node, which borrows from its stored JSON.
 #[derive(Default, Deserialize)]
-pub struct Conditions<'a>(#[serde(borrow)] Vec<Condition<'a>>);
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Condition<'a> {
+#[serde(default, rename_all = "camelCase")]
+pub struct Condition<'a> {
     #[serde(borrow, rename = "type")]
-    name: Cow<'a, str>,
+    type_: Cow<'a, str>,
     #[serde(borrow)]
     status: Cow<'a, str>,
+    reason: Option<String>,
+    message: Option<String>,
+    last_transition_time: Option<&'a str>,
 }
 
-impl Conditions<'_> {
-    /// Whether `Ready` is true.
-    pub fn is_ready(&self) -> bool {
-        let mut all = self.0.iter();
-        all.any(|it| it.name == "Ready" && it.status == "True")
+impl ConditionFields for Condition<'_> {
+    fn type_(&self) -> &str {
+        &self.type_
+    }
+    fn status(&self) -> &str {
+        &self.status
+    }
+    fn reason(&self) -> &str {
+        self.reason.or_zero()
+    }
+    fn message(&self) -> &str {
+        self.message.or_zero()
+    }
+    fn since(&self) -> Option<jiff::Timestamp> {
+        self.last_transition_time?.parse().ok()
     }
 }
 
@@ -93,7 +105,7 @@ impl PodSteps {
         let [deleted, node, phase, conditions] =
             scan::pick(value.as_json(), &READS)?.try_into().ok()?;
         let [node, phase] = [node, phase].map(|it| it.and_then(scan::string).unwrap_or_default());
-        let conditions: Conditions<'_> =
+        let conditions: Vec<Condition<'_>> =
             serde_json::from_slice(conditions.unwrap_or(b"[]")).ok()?;
         let is_ready = conditions.is_ready();
         let is_finished = is_terminal(&phase);

@@ -5,6 +5,7 @@ use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Rules, Strategy};
 use pintle_api::table::format::NONE;
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
+use pintle_kube_types::access::controller_among;
 use pintle_kube_types::validation::{immutable, not_negative};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
 use serde_json::Value;
@@ -52,19 +53,16 @@ static TABLE: &[PrinterColumn] = &[
 
 fn controller(object: &Object) -> Value {
     let owners = object.owner_references();
-    let controller = owners
-        .iter()
-        .find(|owner| owner.controller == Some(true))
-        .map_or_else(
-            || NONE.to_owned(),
-            |owner| {
-                let kind = owner.kind.to_lowercase();
-                match owner.api_version.split_once('/') {
-                    Some((group, _)) => format!("{kind}.{group}/{}", owner.name),
-                    None => format!("{kind}/{}", owner.name),
-                }
-            },
-        );
+    let controller = controller_among(&owners).map_or_else(
+        || NONE.to_owned(),
+        |owner| {
+            let kind = owner.kind.to_lowercase();
+            match owner.api_version.split_once('/') {
+                Some((group, _)) => format!("{kind}.{group}/{}", owner.name),
+                None => format!("{kind}/{}", owner.name),
+            }
+        },
+    );
     controller.into()
 }
 

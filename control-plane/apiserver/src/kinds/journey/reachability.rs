@@ -7,7 +7,8 @@ use std::net::IpAddr;
 
 use pintle_api::storage::hub::Hub;
 use pintle_api::storage::key;
-use pintle_api::storage::timeline::{Conditions, ENDPOINT_SLICES, Slice, Step, Timeline, project};
+use pintle_api::storage::timeline::{Condition, ENDPOINT_SLICES, Slice, Step, Timeline, project};
+use pintle_kube_types::access::prelude::*;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -152,7 +153,7 @@ impl Plan {
         #[derive(Default, Deserialize)]
         struct Status<'a> {
             #[serde(default, borrow)]
-            conditions: Conditions<'a>,
+            conditions: Vec<Condition<'a>>,
         }
         let nodes = hub.resource(&key::resource("", "nodes")).snapshot("");
         self.nodes = nodes.entries.len();

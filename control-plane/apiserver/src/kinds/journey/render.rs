@@ -41,7 +41,7 @@ pub(super) fn journey(
     journey["object"] = json!({
         "apiVersion": subject.api_version, "kind": subject.kind, "name": metadata.name, "uid": metadata.uid,
     });
-    journey["owner"] = json!(subject.owner());
+    journey["owner"] = json!(subject.owner().map(|owner| json!({"apiVersion": owner.api_version, "kind": owner.kind, "name": owner.name, "uid": owner.uid})));
     journey["root"] = subject.root.as_str().into();
     journey["observed"] = format_micro_time(now).into();
     omit_empty(&mut journey);

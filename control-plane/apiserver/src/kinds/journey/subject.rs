@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use pintle_api::registry::{Attributes, Context};
 use pintle_api::storage::key;
 use pintle_api::storage::timeline::{PODS, Step, Timeline, WORKLOADS, project};
 use pintle_api::storage::watch::Filter;
 use pintle_kube_types::Status;
-use serde::{Deserialize, Serialize};
+use pintle_kube_types::access::controller_among;
+use serde::Deserialize;
 
 /// The most owners above an object that `root` looks at; ownerReferences can form a cycle.
 const MAX_DEPTH: usize = 8;
@@ -44,18 +46,7 @@ pub(super) struct Metadata {
     pub(super) uid: String,
     pub(super) creation_timestamp: Option<jiff::Timestamp>,
     pub(super) labels: BTreeMap<String, String>,
-    owner_references: Vec<Owner>,
-}
-
-#[derive(Default, Deserialize, Serialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Owner {
-    api_version: String,
-    kind: String,
-    name: String,
-    uid: String,
-    #[serde(skip_serializing)]
-    controller: bool,
+    owner_references: Vec<OwnerReference>,
 }
 
 #[derive(Default, Deserialize)]
@@ -121,9 +112,8 @@ pub(super) fn keep_below(subjects: &mut Vec<Subject>, root: &str) {
 
 impl Subject {
     /// The controller.
-    pub(super) fn owner(&self) -> Option<&Owner> {
-        let mut owners = self.metadata.owner_references.iter();
-        owners.find(|owner| owner.controller)
+    pub(super) fn owner(&self) -> Option<&OwnerReference> {
+        controller_among(&self.metadata.owner_references)
     }
 
     /// Microseconds since the Unix epoch before which the pod did not exist.

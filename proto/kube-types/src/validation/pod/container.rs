@@ -294,7 +294,7 @@ fn regular(item: &Container, spec: &PodSpec, path: &Path, errors: &mut ErrorList
 
 /// Rules of containers that run before: probes and hooks only for sidecars.
 fn init(item: &Container, spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
-    if item.restart_policy.as_deref() == Some("Always") {
+    if item.is_sidecar() {
         regular(item, spec, path, errors);
         return;
     }
