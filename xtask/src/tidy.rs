@@ -6,6 +6,7 @@
 //! - **Keys**: every `pintle.io/` key is listed.
 //! - **Error text**: the product does not decide by the text of its own errors.
 //! - **Fixtures**: only the lab's cluster builder starts and joins nodes.
+//! - **Vocabulary**: the common questions about an object are answered in one place.
 //! - **Length**: no source file has more than 1,000 lines outside its `#[cfg(test)]` items.
 //! - **Module docs**: every source file starts with `//!`.
 //! - **Unsafe rooms**: only the crates and folders that may hold `unsafe` do.
@@ -23,6 +24,7 @@ mod keys;
 mod layers;
 mod length;
 mod tasks;
+mod vocabulary;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -407,15 +409,18 @@ pub(crate) fn run(workspace: &Path) -> Result<()> {
             .with_context(|| format!("failed to read {}", file.display()))
     };
     let mut daemons = exceptions::Counts::new();
+    let mut copies = exceptions::Counts::new();
     for file in sources(workspace)? {
         let text = read(&file)?;
         source(&file, &text, &mut faults);
         daemons.insert(file.clone(), fixtures::count(&file, &text));
+        copies.insert(file.clone(), vocabulary::count(&file, &text));
     }
     for (rule, counts) in [
         (tasks::RULE, found.spawns),
         (error_text::RULE, found.text_decisions),
         (fixtures::RULE, daemons),
+        (vocabulary::RULE, copies),
     ] {
         rule.check(counts, &read(rule.list.as_ref())?, &mut faults);
     }
@@ -480,7 +485,7 @@ fn source(file: &Path, text: &str, faults: &mut Vec<String>) {
     if !lines.next().is_some_and(|line| line.starts_with("//!")) {
         faults.push(format!("{name}: has no //! header"));
     }
-    let product = length::outside_tests(text);
+    let product = length::outside_tests(text).len();
     if product > MAX_LINES {
         faults.push(format!(
             "{name}: {product} lines outside its tests; split it (limit {MAX_LINES})"

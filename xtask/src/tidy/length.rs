@@ -1,13 +1,14 @@
-//! Counts the lines of a file that are not in test-only items.
+//! Finds the lines of a file that are not in test-only items.
 //!
 //! It relies on rustfmt, which ends an item at the indentation of its attributes. Where a string literal looks like
 //! such an end, more lines count and not fewer.
 
-pub(super) fn outside_tests(text: &str) -> usize {
-    let (mut lines, mut count) = (text.lines().peekable(), 0);
+pub(super) fn outside_tests(text: &str) -> Vec<&str> {
+    let mut lines = text.lines().peekable();
+    let mut kept = Vec::new();
     while let Some(line) = lines.next() {
         if line.trim() != "#[cfg(test)]" {
-            count += 1;
+            kept.push(line);
             continue;
         }
         let (depth, mut is_block) = (indentation(line), false);
@@ -26,7 +27,7 @@ pub(super) fn outside_tests(text: &str) -> usize {
             is_block |= code.ends_with('{');
         }
     }
-    count
+    kept
 }
 
 fn indentation(line: &str) -> usize {
@@ -51,10 +52,10 @@ mod tests {
             "mod tests {\n    fn a() {\n    }\n\n    const B: &str = \"\nc: d,\n\";\n}",
         ] {
             let text = format!("use b;\n#[cfg(test)]\n{item}\nfn c() {{\n}}\n");
-            assert_eq!(outside_tests(&text), 3, "{item}");
+            assert_eq!(outside_tests(&text).len(), 3, "{item}");
         }
         let field = "struct A {\n    #[cfg(test)]\n    a: u8,\n    b: u8,\n}";
-        assert_eq!(outside_tests(field), 3);
-        assert_eq!(outside_tests("#[cfg(not(test))]\nfn a() {}"), 2);
+        assert_eq!(outside_tests(field).len(), 3);
+        assert_eq!(outside_tests("#[cfg(not(test))]\nfn a() {}").len(), 2);
     }
 }
