@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 use pintle_util::sort::CollectTree as _;
 
+use crate::access::prelude::*;
 use super::probe::{self, Purpose};
 use super::{Volumes, env, mount, resources, security};
 use crate::field::{ErrorList, FieldError, Path};
