@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::cidr::IpNet;
 use crate::lookup::{entries, items, text};
-use crate::{ErrorList, FieldError, GroupVersionResource, LabelSelector, Path, node_features};
+use crate::{ErrorList, FieldError, GroupVersionResource, LabelSelector, Path};
 
 /// The API group.
 pub const GROUP: &str = "policy.networking.k8s.io";
@@ -128,31 +128,6 @@ pub struct Sent {
     pub spec: Value,
     /// The same in all policies.
     pub addresses: Addresses,
-}
-
-/// What enforces policies on a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Enforcer {
-    /// The agent.
-    Agent,
-    /// Its CNI plugins, if they support the kind.
-    Plugins,
-    /// Nothing: the agent predates the kind.
-    Missing,
-}
-
-impl Enforcer {
-    /// Reads a Node's status. `None`: no agent has registered it.
-    pub fn of(status: &Value) -> Option<Self> {
-        let declares = |name: &str| items(&status["declaredFeatures"]).contains(&name.into());
-        if declares(node_features::NETWORK_PLUGINS) {
-            Some(Self::Plugins)
-        } else if declares(node_features::CLUSTER_NETWORK_POLICY) {
-            Some(Self::Agent)
-        } else {
-            (!text(&status["nodeInfo"]["kubeletVersion"]).is_empty()).then_some(Self::Missing)
-        }
-    }
 }
 
 impl Pods {

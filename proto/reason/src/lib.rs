@@ -73,7 +73,6 @@ pintle_util::reasons! {
     NOT_NAMED = "node(s) didn't satisfy plugin(s) [NodeAffinity]";
     CORDONED = "node(s) were unschedulable";
     TAINT = "node(s) had untolerated taint(s)";
-    TAINT_0_1 = "node(s) had untolerated taint {taint}";
     NODE_AFFINITY = "node(s) didn't match Pod's node affinity/selector";
     VOLUME_AFFINITY = "node(s) didn't match PersistentVolume's node affinity";
     VOLUME_MOVING = "is being moved to another node";

@@ -2,10 +2,10 @@
 
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
-use pintle_kube_types::cluster_policy::{
-    ClusterPolicy, Enforcer, GROUP, GROUP_RESOURCE, KIND, PLURAL,
-};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::cluster_policy::{ClusterPolicy, GROUP, GROUP_RESOURCE, KIND, PLURAL};
 use pintle_kube_types::lookup::at;
+use pintle_kube_types::node_features::NETWORK_PLUGINS;
 use pintle_kube_types::{GroupKind, Object, Status};
 use pintle_macros::async_trait;
 
@@ -44,7 +44,7 @@ impl Plugin for ClusterPolicies {
             if let Some(reason) = self.objection(&node)? {
                 return Err(review.refuse(new, &reason));
             }
-            has_plugins |= Enforcer::of(at(&node, "/status")) == Some(Enforcer::Plugins);
+            has_plugins |= node.declares(NETWORK_PLUGINS);
         }
         if has_plugins {
             let warning = "on nodes with `podNetwork: cni`, this policy has an effect only if their CNI plugins enforce it";
@@ -66,12 +66,12 @@ impl ClusterPolicies {
                 GROUP_RESOURCE,
             )
         };
-        Ok(match Enforcer::of(at(node, "/status")) {
-            Some(Enforcer::Plugins) if crd()?.is_none() => Some(format!(
+        let is_unenforced = node.declares(NETWORK_PLUGINS) && crd()?.is_none();
+        Ok(is_unenforced.then(|| {
+            format!(
                 "node {name} has `podNetwork: cni`, so only its CNI plugins can enforce {KIND}; \
                  if they do, install the CRD {GROUP_RESOURCE}"
-            )),
-            _ => None,
-        })
+            )
+        }))
     }
 }

@@ -153,10 +153,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Opt
         .all::<Node>("", Need::Verdict)
         .await
         .unwrap_or_default();
-    let has_plugins = |node: &&Node| {
-        let features = node.status.or_zero().declared_features.or_zero();
-        features.iter().any(|feature| feature == NETWORK_PLUGINS)
-    };
+    let has_plugins = |node: &&Node| node.declares(NETWORK_PLUGINS);
     let plugins: Vec<&str> = nodes.iter().filter(has_plugins).map(Node::name).collect();
     if !plugins.is_empty() {
         let reason = format!("it is left to the CNI plugins of {}", some(plugins));

@@ -14,6 +14,9 @@ pub trait NodeFields: Conditions {
         self.condition_status("Ready") == "Unknown"
     }
 
+    /// Whether `status.declaredFeatures` has this one.
+    fn declares(&self, feature: &str) -> bool;
+
     /// The items of `status.addresses` that have this type, in their order.
     fn addresses(&self, type_: &str) -> impl Iterator<Item = &str>;
 
@@ -30,6 +33,11 @@ pub trait NodeFields: Conditions {
 }
 
 impl NodeFields for Node {
+    fn declares(&self, feature: &str) -> bool {
+        let mut declared = self.status.or_zero().declared_features.or_zero().iter();
+        declared.any(|name| name == feature)
+    }
+
     fn addresses(&self, type_: &str) -> impl Iterator<Item = &str> {
         let all = self.status.or_zero().addresses.or_zero().iter();
         all.filter(move |entry| entry.type_ == type_)
@@ -38,6 +46,11 @@ impl NodeFields for Node {
 }
 
 impl NodeFields for Object {
+    fn declares(&self, feature: &str) -> bool {
+        let mut declared = lookup::items(lookup::at(self, "/status/declaredFeatures")).iter();
+        declared.any(|name| name == feature)
+    }
+
     fn addresses(&self, type_: &str) -> impl Iterator<Item = &str> {
         let all = lookup::items(lookup::at(self, "/status/addresses")).iter();
         all.filter(move |entry| entry["type"] == type_)
