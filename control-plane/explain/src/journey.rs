@@ -95,9 +95,3 @@ async fn report(api: &dyn Api, snapshot: &Snapshot) -> Result<Journey, JourneyEr
     let records = Records::get(api, &snapshot.root.meta).await?;
     Ok(assemble::assemble(snapshot, &records))
 }
-
-/// A number with its noun: `1 pod`, `2 pods`.
-fn counted(number: usize, noun: &str) -> String {
-    let ending = if number == 1 { "" } else { "s" };
-    format!("{number} {noun}{ending}")
-}

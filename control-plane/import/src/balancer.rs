@@ -121,12 +121,15 @@ fn kube_vip(map: &Object, sheet: &mut Sheet) {
 
 /// The ConfigMap of MetalLB before 0.13.
 pub(crate) fn metallb_map(map: &Object, sheet: &mut Sheet) {
-    let documents = pintle_yaml::manifests(text(at(map, "/data/config")));
-    let Ok(documents) = documents else {
-        return sheet.block(
-            &subject(map),
-            "its `config` is invalid YAML, so its pools are left out",
-        );
+    let documents = match pintle_yaml::manifests(text(at(map, "/data/config"))) {
+        Ok(documents) => documents,
+        Err(error) => {
+            let reason = format!(
+                "its `config` is invalid, so its pools are left out: {}",
+                error.redacted()
+            );
+            return sheet.block(&subject(map), &reason);
+        }
     };
     for (key, pools) in documents.iter().flat_map(entries) {
         let subject = format!("{}/{key}", subject(map));

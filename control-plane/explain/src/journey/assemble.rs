@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::CollectTree as _;
+use pintle_util::text::count;
 
 use super::item::{Item, Kind};
 use super::origin::{Origin, first_write, origin};
@@ -14,7 +15,7 @@ use super::pod::{
 use super::record::{Records, ServiceRecord, Time, millis};
 use super::rollout::{Rollout, rollouts};
 use super::snapshot::Snapshot;
-use super::{Journey, Next, ObjectRef, State, Step, StepName, StepState, counted, later};
+use super::{Journey, Next, ObjectRef, State, Step, StepName, StepState, later};
 
 /// How many Services or owners a cause names.
 const NAMED: usize = 2;
@@ -312,7 +313,7 @@ impl Parts<'_> {
                 let created = self.pods.iter().filter(|it| !it.is_earlier).count();
                 let cause = match created {
                     0 => "the pods already existed".to_owned(),
-                    _ => format!("created {}", counted(created, "pod")),
+                    _ => format!("created {}", count(created, "pod")),
                 };
                 return (enumerate(owners, ", "), cause);
             }
@@ -324,7 +325,7 @@ impl Parts<'_> {
                     .collect_tree();
                 let cause = match nodes.first() {
                     Some(node) if nodes.len() == 1 => format!("assigned to {node}"),
-                    _ => format!("assigned to {}", counted(nodes.len(), "node")),
+                    _ => format!("assigned to {}", count(nodes.len(), "node")),
                 };
                 (SCHEDULER, cause)
             }
@@ -355,7 +356,7 @@ impl Parts<'_> {
             }
             let mut parts = vec![format!(
                 "Service {name} is in the maps of {}",
-                counted(nodes.programmed, "node")
+                count(nodes.programmed, "node")
             )];
             for (count, what) in [
                 (nodes.skipped, "excluded by traffic policy"),
@@ -390,14 +391,14 @@ impl Parts<'_> {
         }
         let earlier = self.pods.iter().filter(|it| it.is_earlier).count();
         if earlier > 0 {
-            let pods = counted(earlier, "pod");
+            let pods = count(earlier, "pod");
             notes.push(format!(
                 "{pods} existed before the write: counted, not timed"
             ));
         }
         let outdated: usize = self.rollouts.iter().map(|it| it.outdated).sum();
         if outdated > 0 {
-            let pods = counted(outdated, "pod");
+            let pods = count(outdated, "pod");
             notes.push(format!("{pods} of an earlier template left"));
         }
         notes.extend(unknown_phases(self.pods));

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::{CollectTree as _, Order as _};
+use pintle_util::text::count;
 
 use super::pod::{Mark, Progress, node};
 use super::record::{NodePhase, NodeRecord, millis};
-use super::{Phase, PodJourney, PodPhase, counted};
+use super::{Phase, PodJourney, PodPhase};
 
 /// How many pods a journey lists.
 const LISTED_PODS: usize = 20;
@@ -67,7 +68,7 @@ pub(super) fn unknown_phases(pods: &[Progress<'_>]) -> Option<String> {
         (node.unknown.as_deref()).or(has_restarted.then_some("the node's agent has restarted"))
     });
     let reason = reasons.next()?;
-    let pods = counted(1 + reasons.count(), "pod");
+    let pods = count(1 + reasons.count(), "pod");
     Some(format!(
         "the node's phases are unknown for {pods}: {reason}"
     ))

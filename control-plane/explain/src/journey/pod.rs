@@ -7,11 +7,12 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, Service};
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector::{Labels, contains_all};
 use pintle_rest::{ApiError, Object};
+use pintle_util::text::count;
 
 use super::item::Body;
 use super::record::{Event, Record, Records, ServiceRecord, Time};
 use super::snapshot::Snapshot;
-use super::{Next, StepName, counted, later};
+use super::{Next, StepName, later};
 
 pub(super) const SCHEDULER: &str = "scheduler";
 pub(super) const NODE_AGENT: &str = "node agent";
@@ -358,7 +359,7 @@ fn unreached(service: &ServiceRecord, now: Option<Timestamp>) -> Mark {
         Mark::Waiting(Next::new(StepName::Reachable, owner, cause))
     };
     if nodes.pending > 0 {
-        let nodes = counted(nodes.pending, "node");
+        let nodes = count(nodes.pending, "node");
         return waiting(NODE_AGENT, &format!("not yet in the maps of {nodes}"));
     }
     if nodes.skipped > 0 && nodes.unknown == 0 {
@@ -376,7 +377,7 @@ fn unreached(service: &ServiceRecord, now: Option<Timestamp>) -> Mark {
     let age = now.zip(service.endpoint.time);
     let is_new = age.is_some_and(|(now, added)| now.duration_since(added) < REPORT_TIMEOUT);
     if nodes.unknown > 0 && is_new {
-        let nodes = counted(nodes.unknown, "node");
+        let nodes = count(nodes.unknown, "node");
         return waiting(NODE_AGENT, &format!("no report yet from {nodes}"));
     }
     Mark::Undecided(format!("no node reported its maps for Service {name}"))

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use pintle_util::terminal;
+use pintle_util::text::count;
 
-use super::{Journey, Phase, State, Step, StepName, StepState, counted};
+use super::{Journey, Phase, State, Step, StepName, StepState};
 
 /// How many pods are listed.
 const SHOWN_PODS: usize = 3;
@@ -133,7 +134,7 @@ fn phase_row(phase: &Phase) -> Vec<String> {
         cached if cached == phase.count => parts.push("cached".to_owned()),
         cached => parts.push(format!("{cached} of {} cached", phase.count)),
     }
-    parts.extend((phase.failures > 0).then(|| counted(phase.failures, "failure")));
+    parts.extend((phase.failures > 0).then(|| count(phase.failures, "failure")));
     parts.extend(phase.error.clone());
     let open = if phase.unfinished > 0 {
         "waiting"
@@ -211,22 +212,10 @@ fn why_command(journey: &Journey) -> Option<String> {
 
 /// Aligns rows, the `numeric` columns to the right. Cells are escaped first, which changes their width.
 fn table(rows: &[Vec<String>], numeric: std::ops::Range<usize>) -> Vec<String> {
-    let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column));
-        cells.map(|cell| terminal::line(cell).chars().count()).max()
+    let escape = |row: &Vec<String>| -> Vec<String> {
+        row.iter()
+            .map(|cell| terminal::line(cell).into_owned())
+            .collect()
     };
-    let widths: Vec<_> = (0..).map_while(width).collect();
-    let align = |row: &Vec<String>| {
-        let mut line = String::new();
-        for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
-            let cell = terminal::line(cell);
-            _ = if numeric.contains(&column) {
-                write!(line, "{cell:>width$}  ")
-            } else {
-                write!(line, "{cell:<width$}  ")
-            };
-        }
-        line.trim_end().to_owned()
-    };
-    rows.iter().map(align).collect()
+    pintle_util::table::lines(rows.iter().map(escape), 2, numeric).collect()
 }

@@ -9,11 +9,12 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use pintle_kube_types::access::ConditionFields;
 use pintle_kube_types::access::prelude::*;
 use pintle_rest::Meta;
+use pintle_util::text::count;
 
 use super::item::{Body, Item, Kind};
 use super::pod::{self, has_succeeded};
 use super::snapshot::Snapshot;
-use super::{Next, StepName, counted};
+use super::{Next, StepName};
 
 const REVISION_LABEL: &str = "controller-revision-hash";
 const DEPLOYMENT_CONTROLLER: &str = "Deployment controller";
@@ -114,7 +115,7 @@ impl<'a> Rollout<'a> {
     /// Who creates the missing pods.
     pub(super) fn next_pod(&self) -> Next {
         self.obstacle.clone().unwrap_or_else(|| {
-            let cause = format!("{} to create", counted(self.missing().unwrap_or(0), "pod"));
+            let cause = format!("{} to create", count(self.missing().unwrap_or(0), "pod"));
             let owner = match self.replica_set {
                 // The ReplicaSet has all that it was asked for.
                 Some(set) if set.replicas() <= Some(self.pods.len()) => DEPLOYMENT_CONTROLLER,
@@ -253,7 +254,7 @@ impl<'a> Family<'a> {
             .rolling_update
             .as_ref()
             .and_then(|update| update.partition);
-        let first_updated = count(start).unwrap_or(0) + count(partition).unwrap_or(0);
+        let first_updated = unsigned(start).unwrap_or(0) + unsigned(partition).unwrap_or(0);
         rollout.sort(self.pods(item), |pod| {
             let ordinal = pod.name().rsplit('-').next().map(str::parse::<usize>);
             matches!(ordinal, Some(Ok(ordinal)) if ordinal < first_updated)
@@ -267,7 +268,7 @@ impl<'a> Family<'a> {
         let mut rollout = Rollout::new(item, "DaemonSet controller");
         let status = set.status.or_zero();
         let is_observed = is_observed(item, status.observed_generation);
-        rollout.desired = count(is_observed.then_some(status.desired_number_scheduled));
+        rollout.desired = unsigned(is_observed.then_some(status.desired_number_scheduled));
         let wanted = template(item);
         let current: Vec<_> = (self.items(item))
             .filter(|other| other.kind == Kind::ControllerRevision && template(other) == wanted)
@@ -293,7 +294,7 @@ impl<'a> Family<'a> {
             rollout.desired = Some(rollout.pods.len());
             return rollout;
         }
-        let desired = count(spec.completions.or(spec.parallelism));
+        let desired = unsigned(spec.completions.or(spec.parallelism));
         rollout.desired = Some(desired.unwrap_or(1).max(1));
         // A failed pod is replaced, until the Job itself fails.
         let has_failed = rollout.failure.is_some();
@@ -304,9 +305,9 @@ impl<'a> Family<'a> {
         if spec.suspend == Some(true) {
             rollout.hold(USER, "the Job is suspended");
         }
-        let failed = count(job.status.or_zero().failed).unwrap_or(0);
+        let failed = unsigned(job.status.or_zero().failed).unwrap_or(0);
         if failed > 0 && !has_failed && rollout.pods.iter().all(|pod| pod.has_ended()) {
-            let cause = format!("backing off after {}", counted(failed, "failed pod"));
+            let cause = format!("backing off after {}", count(failed, "failed pod"));
             rollout.hold(rollout.controller, &cause);
         }
         rollout
@@ -331,7 +332,7 @@ impl<'a> Family<'a> {
     }
 }
 
-fn count(number: Option<i32>) -> Option<usize> {
+fn unsigned(number: Option<i32>) -> Option<usize> {
     usize::try_from(number?).ok()
 }
 

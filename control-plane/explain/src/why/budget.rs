@@ -8,11 +8,12 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_kube_types::access::prelude::*;
 use pintle_rest::{Object, Resource};
+use pintle_util::text::count;
 
 use super::document::{Subject as _, describe, is_observed, selector};
 use super::inquiry::{Inquiry, Need};
 use super::pod::{self, Leftovers};
-use super::words::{count, plain, some};
+use super::words::{plain, some};
 use super::{Cause, Code, Finding, Severity, has_problem, service, workload};
 
 /// The budgets of each pod of a namespace, by the pod's UID.

@@ -11,12 +11,13 @@ use pintle_kube_types::cluster_policy::{
 use pintle_kube_types::connection::ClusterDenial;
 use pintle_kube_types::node_features::NETWORK_PLUGINS;
 use pintle_rest::{Object, Resource};
+use pintle_util::text::count;
 
 use super::document::{AnySpec, Document, Subject as _};
 use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
 use super::service_fields::ServiceFields as _;
-use super::words::{count, kubectl, some};
+use super::words::{kubectl, some};
 use super::{Cause, Code, Finding, Link};
 
 const POLICY: Resource = Resource::new(GROUP, VERSION, PLURAL, KIND, false);

@@ -4,12 +4,13 @@ use k8s_openapi::api::core::v1::{Node, Pod, ResourceRequirements};
 use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 use pintle_rest::Resource;
+use pintle_util::text::count;
 
 use super::document::Subject as _;
 use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
 use super::symptom::{Container, each_container};
-use super::words::{count, duration, shorten};
+use super::words::{duration, shorten};
 use super::{Cause, Code, Severity, optional, probe, references};
 
 /// Seconds after which a running init container gets advice. Slow work cannot be told from a hang.

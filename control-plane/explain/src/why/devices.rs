@@ -13,12 +13,13 @@ use pintle_kube_types::device_claims::{self, ClaimName, MAX_CONSUMERS};
 use pintle_reason as reason;
 use pintle_rest::Resource;
 use pintle_util::sort::CollectTree as _;
+use pintle_util::text::count;
 
 use super::document::Subject as _;
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::fix;
 use super::referent;
-use super::words::{count, kubectl, some};
+use super::words::{kubectl, some};
 use super::{Cause, Code, Finding, Link, refusal, under};
 
 /// Seconds that the controller may take to create or reserve a claim.

@@ -7,11 +7,12 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::BUNDLED;
+use pintle_util::text::count;
 
 use super::document::Subject;
 use super::inquiry::{Inquiry, Need};
 use super::service_fields::{Protocol as _, ServiceFields as _, describe_port};
-use super::words::{count, plain, some};
+use super::words::{plain, some};
 use super::{Cause, Code, Finding, Link, Severity, optional, referent, service};
 
 /// Seconds that a controller may take to publish an address.

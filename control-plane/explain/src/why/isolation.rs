@@ -12,13 +12,14 @@ use pintle_kube_types::connection::Isolation;
 use pintle_kube_types::{LabelSelector, cluster_dns};
 use pintle_reason::{NO_INGRESS_RULE, TO_PORT};
 use pintle_rest::{ApiError, Object, Resource};
+use pintle_util::text::count;
 
 use super::document::{Subject as _, selector};
 use super::inquiry::{Event, Inquiry, Need};
 use super::missing_rules::MissingRules;
 use super::ports::{declared, samples, target};
 use super::service_fields::{Protocol as _, ServiceFields as _};
-use super::words::{Command, between, count, kubectl, plain, some};
+use super::words::{Command, between, kubectl, plain, some};
 use super::{Cause, Code, Finding, Severity, cluster_policy, workload};
 
 pub(super) const ALLOW_DNS: &str = "Allow egress to UDP and TCP port 53 of the nameserver; cluster DNS is k8s-app=kube-dns in kube-system";

@@ -5,12 +5,12 @@ use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobCondition};
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cron::{Schedule, time_zone};
+use pintle_util::text::count;
 
 use super::document::{Subject, describe};
 use super::inquiry::{Inquiry, Need};
 use super::pod::{Leftovers, demote};
 use super::references::CURRENT_EVENT;
-use super::words::count;
 use super::workload::{below, selected_pods, unexplained};
 use super::{Cause, Code, Finding, Severity, has_problem, is_explained, referent, refusal};
 

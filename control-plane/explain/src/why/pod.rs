@@ -8,11 +8,12 @@ use pintle_kube_types::access::prelude::*;
 use pintle_reason as reason;
 use pintle_rest::Object;
 use pintle_util::sort::{CollectTree as _, Order as _, Tree as _};
+use pintle_util::text::count;
 
 use super::document::{Subject, describe};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::symptom::{Container, Symptom, failed_at, symptoms};
-use super::words::{count, duration, kubectl, some};
+use super::words::{duration, kubectl, some};
 use super::{
     Cause, Code, Finding, Link, Severity, container, deletion, eviction, node, probe, references,
     scheduling, under,

@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, PodSpec};
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::{Action, State, Subject, assess};
+use pintle_util::text::count;
 
 use pintle_kube_types::placement;
 use pintle_kube_types::storage::LOCAL_NODE;
@@ -17,7 +18,7 @@ use super::advice::{self, Change};
 use super::document::Subject as _;
 use super::inquiry::{Inquiry, Need};
 use super::storage::{LAST_BACKUP, claim_names};
-use super::words::{Command, count, kubectl, some};
+use super::words::{Command, kubectl, some};
 use super::{Cause, Code, Link, node};
 
 /// Volumes that get a fact and commands.

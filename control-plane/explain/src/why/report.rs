@@ -6,10 +6,11 @@ use std::fmt;
 
 use pintle_util::sort::Order as _;
 use pintle_util::terminal::line;
+use pintle_util::text::count;
 use serde::Serialize;
 
 use super::answer::{not_checked_section, section, warning};
-use super::words::{count, some};
+use super::words::some;
 use super::{Cause, Code, Link, NotChecked, Severity, Verdict};
 
 /// Causes that can be the consequence of another one below the same object.

@@ -11,13 +11,14 @@ use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::scheduling::{GROUP, QUEUE_LABEL, SCHEDULED, VERSION, group_name};
 use pintle_reason as reason;
 use pintle_rest::Resource;
+use pintle_util::text::count;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::document::{Document, Subject as _, describe};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::fix;
-use super::words::{Command, count, duration, kubectl, some};
+use super::words::{Command, duration, kubectl, some};
 use super::{
     Cause, Code, Finding, Link, Severity, devices, filters, has_problem, refusal, storage, under,
 };

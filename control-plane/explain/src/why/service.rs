@@ -11,13 +11,14 @@ use pintle_kube_types::foreign::IMPORT_REPLICAS;
 use pintle_kube_types::selector::Labels;
 use pintle_rest::{Object, Resource};
 use pintle_util::sort::CollectTree as _;
+use pintle_util::text::count;
 
 use super::document::{Subject, pairs};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::{self, Leftovers};
 use super::service_fields::{Protocol as _, ServiceFields as _, ready_in};
 use super::symptom::{Symptom, symptoms};
-use super::words::{count, kubectl, some};
+use super::words::{kubectl, some};
 use super::{Cause, Code, Finding, Link, Severity, is_explained, isolation, ports, under};
 
 /// Sets of labels that are shown as near misses.

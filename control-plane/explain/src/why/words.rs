@@ -20,13 +20,6 @@ pub(super) fn duration(seconds: i64) -> String {
     }
 }
 
-/// `1 pod`, `2 pods`.
-pub(super) fn count(number: impl std::fmt::Display, noun: &str) -> String {
-    let number = number.to_string();
-    let suffix = if number == "1" { "" } else { "s" };
-    format!("{number} {noun}{suffix}")
-}
-
 /// `a, b, c, d, e and 3 more`, or `none`.
 pub(super) fn some<T: AsRef<str>>(all: impl IntoIterator<Item = T>) -> String {
     let mut all = all.into_iter();

@@ -10,12 +10,13 @@ use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::selector::contains_all;
 use pintle_rest::{Object, Resource};
 use pintle_util::sort::Order as _;
+use pintle_util::text::count;
 
 use super::document::{Subject, describe, is_observed, pairs, selector};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::{self, Leftovers};
 use super::references::CURRENT_EVENT;
-use super::words::{count, duration, kubectl};
+use super::words::{duration, kubectl};
 use super::{Cause, Code, Finding, Severity, has_problem, is_explained, referent, refusal, under};
 
 /// What the kinds that manage pods have in common.

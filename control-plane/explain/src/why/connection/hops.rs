@@ -9,6 +9,7 @@ use pintle_kube_types::cluster_dns;
 use pintle_kube_types::cluster_policy::patterns_of;
 use pintle_kube_types::connection::{Branch, Check, Hop, Outcome, Stage};
 use pintle_rest::ApiError;
+use pintle_util::text::count;
 
 use super::{Observation, Walk, page};
 use crate::why::document::{Subject as _, pairs};
@@ -16,7 +17,7 @@ use crate::why::inquiry::Need;
 use crate::why::isolation::{self, Direction};
 use crate::why::missing_rules::MissingRules;
 use crate::why::pod::fix;
-use crate::why::words::{Command, count};
+use crate::why::words::Command;
 use crate::why::{Cause, Code, Link, cluster_policy, has_problem, ports};
 
 /// Pages that one trace requests. It also ends a loop between nodes that disagree.

@@ -5,10 +5,10 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use pintle_kube_types::connection::{Check, Outcome};
+use pintle_util::text::count;
 use serde::Serialize;
 
 use crate::why::answer::not_checked_section;
-use crate::why::words::count;
 use crate::why::{Answer, Verdict};
 use pintle_util::terminal::line;
 
