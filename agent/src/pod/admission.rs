@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use pintle_kube_codec::Codec;
-use pintle_kube_types::access::{Containers as _, HostPort};
+use pintle_kube_types::access::HostPort;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Quantity, device_claims, placement, resize, resource_list};
 use pintle_util::sort::CollectTree as _;

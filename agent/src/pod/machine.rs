@@ -412,8 +412,13 @@ pub(crate) fn full_name(pod: &Pod) -> String {
 }
 
 /// The phase that the API has for a pod, if it is one that a pod never leaves.
-pub fn terminal_phase(pod: &Pod) -> Option<&str> {
-    pod.has_ended().then(|| pod.phase())
+pub fn terminal_phase(pod: &Pod) -> Option<&'static str> {
+    let phase = if pod.phase() == "Succeeded" {
+        "Succeeded"
+    } else {
+        "Failed"
+    };
+    pod.has_ended().then_some(phase)
 }
 
 /// The action of the first `restartPolicyRules` entry that an exit code matches.

@@ -125,7 +125,7 @@ pub(crate) fn metallb_map(map: &Object, sheet: &mut Sheet) {
         Ok(documents) => documents,
         Err(error) => {
             let reason = format!(
-                "its `config` is invalid, so its pools are left out: {}",
+                "its `config` is {}, so its pools are left out",
                 error.redacted()
             );
             return sheet.block(&subject(map), &reason);

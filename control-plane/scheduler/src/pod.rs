@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use pintle_client::PodView;
 use pintle_client::pod::SpecView;
-use pintle_kube_types::access::{Containers as _, HostPort};
+use pintle_kube_types::access::HostPort;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::device_claims::{self, ClaimName};
 use pintle_kube_types::selector::Operator;

@@ -80,7 +80,7 @@ impl Cluster {
         until(|| {
             let nodes = self.nodes.list();
             let marked = nodes.iter().filter(|it| is_unreachable(it));
-            let marked: BTreeSet<&str> = marked.map(|it| name(it)).collect();
+            let marked: BTreeSet<&str> = marked.map(|it| it.name()).collect();
             marked.iter().eq(expected)
         })
         .await;

@@ -7,12 +7,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use pintle_kube_types::access::prelude::*;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use k8s_openapi::api::core::v1::Node;
 use pintle_api::auth::NODE_USER_PREFIX;
 use pintle_api::auth::pkcs10::CertificateRequest;
 use pintle_apiserver::reported_late;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cidr::IpNet;
 use rcgen::SanType;
 

@@ -226,7 +226,7 @@ fn admit(spec: &mut PodSpec, classes: &[RuntimeClass]) {
 
 /// Removes a pod's generic ephemeral volumes, which are recreated for a new pod, and the claims that `keep` rejects.
 pub fn retain_claims(pod: &mut Pod, keep: &dyn Fn((&str, &str)) -> bool) {
-    let namespace = pod.namespace();
+    let namespace = pod.metadata.namespace();
     if let Some(volumes) = pod.spec.as_mut().and_then(|spec| spec.volumes.as_mut()) {
         volumes.retain(|volume| {
             let claim = volume.persistent_volume_claim.as_ref();

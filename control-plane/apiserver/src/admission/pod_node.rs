@@ -2,6 +2,7 @@
 
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::storage::lister::Lister;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::resource_list::{parse, pod_requests};
 use pintle_kube_types::status::Cause;
@@ -28,9 +29,9 @@ impl Plugin for PodNode {
         let Some(node) = self.0.get("", "nodes", None, name)? else {
             return Err(review.refuse(new, &format!("node {name:?} not found")));
         };
-        let declared = items(at(&node, "/status/declaredFeatures"));
+
         let mut missing = required_features(new, old);
-        missing.retain(|feature| declared.iter().all(|it| text(it) != *feature));
+        missing.retain(|feature| !node.declares(feature));
         if !missing.is_empty() {
             let missing = missing.join(", ");
             let why = format!(

@@ -2,7 +2,6 @@
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::{
     self, IS_DEFAULT_CLASS, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_FINALIZER, SELECTED_NODE,
 };

@@ -2,7 +2,6 @@
 
 use k8s_openapi::api::core::v1::{PersistentVolume as Volume, PersistentVolumeClaim as Claim};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
-use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::snapshot::{self, COPY_BYTES, COPY_ERROR, COPY_METHOD, COPY_TIME, GROUP};
 use pintle_kube_types::storage::{self, LOCAL_DISK, LOCAL_DRIVER};
 use pintle_kube_types::{GroupVersionResource as Resource, Object, time};

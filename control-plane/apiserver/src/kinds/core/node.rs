@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
 use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy};
 use pintle_api::registry::{Attributes, Connect, Context, Resource, Subresource};
 use pintle_api::stream;
-use pintle_api::table::format::{NONE, UNKNOWN, or, text};
+use pintle_api::table::format::{NONE, UNKNOWN, or};
 use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::{align_list, object_at};

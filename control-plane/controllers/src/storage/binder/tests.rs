@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_kube_codec::Codec;
-use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::patch::merge::merge_patch;
 use pintle_kube_types::storage::{self, CLAIM_PROTECTION, PROVISIONED_BY, VOLUME_PROTECTION};
 use proptest::prelude::*;
@@ -231,7 +230,7 @@ impl World {
                 "spec": {
                     "storageClassName": "dynamic",
                     "persistentVolumeReclaimPolicy": "Delete",
-                    "claimRef": objects::reference(claim),
+                    "claimRef": crate::runtime::objects::reference(claim),
                 },
             });
             self.add_volume(&format!("pvc-{}", claim.uid()), 9, &extra);

@@ -129,7 +129,7 @@ impl Scope {
             reason::NODE_AFFINITY,
             reason::NOT_NAMED,
         ];
-        if of_node.iter().any(|template| template.is_in(text)) || reason::TAINT_0_1.is_in(text) {
+        if of_node.iter().any(|template| template.is_in(text)) {
             return Some(Self::Nodes);
         }
         if reason::INSUFFICIENT.is_in(text)

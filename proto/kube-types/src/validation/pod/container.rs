@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::{
 };
 use pintle_util::sort::CollectTree as _;
 
-use crate::access::prelude::*;
 use super::probe::{self, Purpose};
 use super::{Volumes, env, mount, resources, security};
+use crate::access::prelude::*;
 use crate::field::{ErrorList, FieldError, Path};
 use crate::names;
 use crate::validation::{invalid_each, one_of, one_of_if_set, one_of_or_none, required_name};

@@ -10,8 +10,6 @@ use pintle_kube_types::status::{Cause, Status};
 use pintle_kube_types::{GroupResource, LabelSelector, Object};
 use serde_json::{Value, json};
 
-use super::status;
-
 /// Most pods a budget may list as being evicted (`MaxDisruptedPodSize` of Kubernetes).
 const DISRUPTED_PODS_MAX: usize = 2000;
 const CANNOT_EVICT: &str = "Cannot evict pod as it would violate the pod's disruption budget.";

@@ -1,7 +1,6 @@
 //! Plans applied to a simulated cluster whose controller can crash between any two writes.
 
 use pintle_kube_codec::Codec;
-use pintle_kube_types::access::prelude::*;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
@@ -97,7 +96,7 @@ impl World {
     }
 
     fn reason(&self, type_: &str) -> Option<&str> {
-        condition(self.status(), type_)?.reason.as_deref()
+        self.status().true_condition(type_)?.reason.as_deref()
     }
 }
 
