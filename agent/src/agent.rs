@@ -240,6 +240,7 @@ impl Agent {
             attach_cgroup: config.cgroup_root.clone(),
             bpffs_dir: config.bpffs_dir.clone(),
             node_name: config.node_name.clone(),
+            rollback: config.rollback.clone(),
             map_memory: config
                 .settings
                 .data_path_memory

@@ -59,6 +59,7 @@ use parking_lot::Mutex;
 use pintle_kube_types::external::Reserved;
 use pintle_kube_types::node_frontends::NodeFrontends;
 use pintle_progress::Reachability;
+use pintle_view::Rollback;
 use pintle_view::journal::{Changes, Cursor};
 use pintle_view::{ClusterChange, EventSink};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -124,6 +125,8 @@ pub struct ServiceConfig {
     pub node_name: String,
     /// Bytes that the maps may take when they are full.
     pub map_memory: u64,
+    /// Whether the previous release may take over again.
+    pub rollback: Rollback,
     /// Whether pods and Services have IPv6 addresses too.
     pub dual_stack: bool,
     /// Where ClusterIPs are.

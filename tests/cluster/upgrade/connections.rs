@@ -209,11 +209,9 @@ fn connections_survive(release: Release, step: Step) {
     builds.succeeds(server, "new --timeout 3m");
     builds.assert_all(&nodes, "new", "old");
     assert_paths_work(&nodes);
-    for pin in ["lasting/FLOWS-1", "lasting/POD_FLOWS-1"] {
-        agent.wait("a map that only the release has is unpinned", |agent| {
-            !agent.pins().join(pin).exists()
-        });
-    }
+    // The installed command is still the release's, and reads maps that only the release has.
+    let flows = agent.pintle(&["net", "flows"]).output().unwrap();
+    assert!(flows.status.success(), "{flows:?}");
     flow.assert_survives_a_host_port(server, agent, external);
     let (later_used, later_quiet) = (open_on_each_path(100), open_on_each_path(100));
     assert_alive(&[&used, &later_used], "after the upgrade");
@@ -232,6 +230,11 @@ fn connections_survive(release: Release, step: Step) {
     assert_alive(&[&last], "after the second upgrade");
 
     builds.succeeds(server, "--finalize --timeout 3m");
+    for pin in ["lasting/FLOWS-1", "lasting/POD_FLOWS-1"] {
+        agent.wait("a map that only the release has is unpinned", |agent| {
+            !agent.pins().join(pin).exists()
+        });
+    }
     assert_paths_work(&nodes);
     denied.goes_on();
     assert_alive(&all, "after the upgrade was finalized");

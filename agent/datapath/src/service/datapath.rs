@@ -55,6 +55,7 @@ use pintle_ebpf_abi::{
     AT_SOCKET, Backend, BackendKey, Entry, Frontend, FrontendKey, LIMITED, PER_PACKET, Peer,
     PeerKey, Pod, Range6, Source, UdpFlowKey, is_alias, map, program,
 };
+use pintle_view::Rollback;
 use tokio::sync::watch;
 
 use super::aliases::AliasBook;
@@ -138,6 +139,7 @@ pub struct DataPath {
 #[derive(Debug)]
 struct Inner {
     bpffs_dir: PathBuf,
+    rollback: Rollback,
     cgroup: PathBuf,
     tcx: bool,
     dual_stack: bool,
@@ -347,6 +349,7 @@ impl DataPath {
         let data_path = Self {
             inner: Arc::new(Inner {
                 bpffs_dir: config.bpffs_dir.clone(),
+                rollback: config.rollback.clone(),
                 cgroup: config.attach_cgroup.clone(),
                 tcx,
                 dual_stack: config.dual_stack,
@@ -376,7 +379,7 @@ impl DataPath {
     /// Lets all adopted links run this process's programs, and drops maps of other versions.
     pub(super) fn activate(&self) -> Result<(), DataPathError> {
         self.attach_cgroup(true)?;
-        pins::remove_others(&self.inner.bpffs_dir)
+        pins::remove_others(&self.inner.bpffs_dir, &self.inner.rollback)
     }
 
     /// Whether programs are put on interfaces by TCX.

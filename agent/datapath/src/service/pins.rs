@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use aya::EbpfLoader;
 use aya::programs::links::{FdLink, LinkError};
 use pintle_ebpf_abi::{LASTING, LASTING_DIR, Pin, VERSION, map};
+use pintle_view::Rollback;
 
 use super::bpffs;
 use super::error::DataPathError;
@@ -85,11 +86,12 @@ pub(super) fn has_others(bpffs_dir: &Path) -> bool {
     !others(bpffs_dir).is_empty()
 }
 
-/// Removes the maps of other versions; programs that use them keep them alive.
-pub(super) fn remove_others(bpffs_dir: &Path) -> Result<(), DataPathError> {
+/// Removes the maps of other versions; programs that use them keep them alive. The lasting maps of the previous release
+/// stay until the upgrade is finalized, because the installed `pintle` is that release's, and its commands read them.
+pub(super) fn remove_others(bpffs_dir: &Path, rollback: &Rollback) -> Result<(), DataPathError> {
     let kept: Vec<PathBuf> = LASTING.iter().map(|(map, _)| of(bpffs_dir, map)).collect();
     let lasting = entries(&bpffs_dir.join(LASTING_DIR));
-    let stale = lasting.filter(|path| !kept.contains(path));
+    let stale = lasting.filter(|path| !kept.contains(path) && !rollback.is_possible());
     others(bpffs_dir)
         .into_iter()
         .chain(stale)

@@ -59,6 +59,7 @@ impl TestNode {
             bpffs_dir: self.bpffs_dir.clone(),
             node_name: NODE.to_owned(),
             map_memory: 128 << 20,
+            rollback: pintle_view::Rollback::default(),
             dual_stack: true,
             instance_id: "7e571a9e".to_owned(),
             host_firewall: crate::links::HostFirewall::Bypass,
