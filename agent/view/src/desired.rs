@@ -17,10 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_policy::{self, ClusterPolicy};
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_proto::node::{Change, Delta, Resource};
@@ -583,7 +584,7 @@ impl Inner {
             .flat_map(|it| it.endpoints.iter().flatten());
         endpoints
             .filter(|it| it.target_ref.as_ref().and_then(|it| it.uid.as_deref()) == Some(pod_uid))
-            .map(|it| it.conditions.as_ref().and_then(|it| it.ready) != Some(false))
+            .map(Endpoint::is_ready)
             .max()
     }
 

@@ -6,6 +6,7 @@
 
 mod condition;
 mod container;
+mod endpoint;
 mod meta;
 mod node;
 mod pod;
@@ -16,6 +17,7 @@ mod zero;
 
 pub use condition::{ConditionFields, Conditions};
 pub use container::{ContainerFields, Containers, HostPort, containers_in};
+pub use endpoint::{EndpointFields, Usability};
 pub use meta::{Meta, ObjectExt, controller_among, controller_in};
 pub use node::NodeFields;
 pub use pod::{PodFields, VolumeFields, is_terminal};
@@ -25,8 +27,8 @@ pub use zero::OrZero;
 /// The methods of the vocabulary, without the names of their traits.
 pub mod prelude {
     pub use super::{
-        ConditionFields as _, Conditions as _, ContainerFields as _, Containers as _, Meta as _,
-        NodeFields as _, ObjectExt as _, OrZero as _, PodFields as _, VolumeFields as _,
-        Workload as _,
+        ConditionFields as _, Conditions as _, ContainerFields as _, Containers as _,
+        EndpointFields as _, Meta as _, NodeFields as _, ObjectExt as _, OrZero as _,
+        PodFields as _, VolumeFields as _, Workload as _,
     };
 }

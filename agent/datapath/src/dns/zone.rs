@@ -13,6 +13,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::Endpoint;
+use pintle_kube_types::access::prelude::*;
 use pintle_progress::{Hint, Reachability};
 use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterChange;
@@ -427,7 +428,7 @@ impl Zone {
                 })
                 .collect_tree();
             for endpoint in slice.endpoints.iter().flatten() {
-                if !unready_too && !is_ready(endpoint) {
+                if !unready_too && !endpoint.is_ready() {
                     continue;
                 }
                 for address in &endpoint.addresses {
@@ -556,14 +557,6 @@ fn cluster_ips(service: &Service) -> Vec<IpAddr> {
         addresses.extend(one.and_then(|text| text.parse::<IpAddr>().ok()));
     }
     addresses
-}
-
-fn is_ready(endpoint: &Endpoint) -> bool {
-    endpoint
-        .conditions
-        .as_ref()
-        .and_then(|conditions| conditions.ready)
-        .unwrap_or(true)
 }
 
 #[cfg(test)]

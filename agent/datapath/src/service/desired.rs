@@ -11,6 +11,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use pintle_ebpf_abi::{Backend, FROM_PODS, FrontendKey, INSIDE, OUTSIDE};
+use pintle_kube_types::access::Usability;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::balancing::{Algorithm, Balancing, Forwarding};
 use pintle_kube_types::cluster_dns;
@@ -464,8 +465,7 @@ pub(super) fn health_check(
         .check(&Owner::Service(key.to_owned()), Field::NodePort, &at)
         .ok()?;
     let here = |endpoint: &&Endpoint| {
-        endpoint.node_name.as_ref() == Some(&site.node)
-            && matches!(usability(endpoint), Usability::Ready)
+        endpoint.node_name.as_ref() == Some(&site.node) && endpoint.is_ready()
     };
     // Pods are counted, not their addresses: those of one family are enough.
     let families = cluster.proxied_slices(key).map(|slice| &slice.address_type);
@@ -544,7 +544,7 @@ fn avoid(unreachable: &Unreachable, endpoints: &mut Vec<(&Endpoint, Backend)>) {
         return;
     }
     let is_reachable = |it: &Endpoint| address(it).is_none_or(|it| !unreachable.contains(it));
-    let is_usable = |it: &Endpoint| !matches!(usability(it), Usability::No);
+    let is_usable = |it: &Endpoint| it.usability() != Usability::No;
     if endpoints
         .iter()
         .any(|(it, _)| is_reachable(it) && is_usable(it))
@@ -556,9 +556,9 @@ fn avoid(unreachable: &Unreachable, endpoints: &mut Vec<(&Endpoint, Backend)>) {
 /// Whether each endpoint that clients may be sent to is on a node, which can answer them itself. One that somebody has
 /// written down may be a machine that knows nothing of the Service's address.
 fn all_have_nodes(endpoints: &[(&Endpoint, Backend)]) -> bool {
-    endpoints.iter().all(|(endpoint, _)| {
-        endpoint.node_name.is_some() || matches!(usability(endpoint), Usability::No)
-    })
+    endpoints
+        .iter()
+        .all(|(endpoint, _)| endpoint.node_name.is_some() || endpoint.usability() == Usability::No)
 }
 
 /// Where datagrams may go on to. As with kube-proxy neither traffic policies nor hints count, nor that
@@ -581,7 +581,7 @@ fn backends(endpoints: &[(&Endpoint, Backend)], place: Place<'_>, near: bool) ->
         if near && endpoint.node_name.as_deref() != Some(place.node) {
             continue;
         }
-        match usability(endpoint) {
+        match endpoint.usability() {
             Usability::Ready => ready.push((endpoint, backend)),
             Usability::Draining => {
                 draining.insert(backend);
@@ -605,7 +605,7 @@ pub(super) fn address(endpoint: &Endpoint) -> Option<IpAddr> {
 
 /// The address of an endpoint that is ready.
 pub(super) fn ready_address(endpoint: &Endpoint) -> Option<IpAddr> {
-    address(endpoint).filter(|_| matches!(usability(endpoint), Usability::Ready))
+    address(endpoint).filter(|_| endpoint.is_ready())
 }
 
 fn port_number(slice: &EndpointSlice, port: &ServicePort, protocol: u8) -> Option<u16> {
@@ -619,34 +619,9 @@ fn port_number(slice: &EndpointSlice, port: &ServicePort, protocol: u8) -> Optio
     })
 }
 
-pub(super) enum Usability {
-    Ready,
-    Draining,
-    No,
-}
-
-pub(super) fn usability(endpoint: &Endpoint) -> Usability {
-    let Some(conditions) = &endpoint.conditions else {
-        return Usability::Ready;
-    };
-    // An unknown `ready` counts as true; an unknown `serving` follows `ready`.
-    let ready = conditions.ready.unwrap_or(true);
-    let serving = conditions.serving.unwrap_or(ready);
-    if ready {
-        Usability::Ready
-    } else if serving && conditions.terminating.unwrap_or(false) {
-        Usability::Draining
-    } else {
-        Usability::No
-    }
-}
-
 /// Whether it answers who has found it already.
 fn serves(endpoint: &Endpoint) -> bool {
-    let conditions = endpoint.conditions.as_ref();
-    conditions.is_none_or(|conditions| {
-        conditions.ready.unwrap_or(true) || conditions.serving.unwrap_or(false)
-    })
+    endpoint.is_ready() || endpoint.is_serving()
 }
 
 #[cfg(test)]

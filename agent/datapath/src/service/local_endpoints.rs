@@ -4,9 +4,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use pintle_kube_types::access::Usability;
+use pintle_kube_types::access::prelude::*;
 
 use super::cluster::supplies;
-use super::desired::{Usability, address, usability};
+use super::desired::address;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LocalEndpoints {
@@ -30,7 +32,7 @@ pub(crate) fn local_endpoints(
             continue;
         }
         let here = usize::from(endpoint.node_name.as_deref() == node);
-        match usability(endpoint) {
+        match endpoint.usability() {
             Usability::Ready => {
                 counts.ready += here;
                 counts.ready_anywhere += 1;

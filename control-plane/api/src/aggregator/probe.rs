@@ -8,9 +8,10 @@ use ::http::{HeaderValue, Request, Response, StatusCode};
 use axum::body::Body;
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Informer, InformerEvent, InformerEvents, Kind};
+use pintle_kube_types::access::prelude::*;
 use pintle_metrics::server::API_SERVICE_OUTAGES;
 use pintle_supervisor::work;
 use pintle_util::backoff::Backoff;
@@ -173,7 +174,7 @@ impl Probe {
             let mut ports = slice.ports.iter().flatten();
             let mut endpoints = slice.endpoints.iter().flatten();
             ports.any(|it| it.name.as_deref().unwrap_or_default() == port_name && it.port.is_some())
-                && endpoints.any(|it| it.conditions.as_ref().and_then(|is| is.ready) != Some(false))
+                && endpoints.any(Endpoint::is_ready)
         };
         if slices.iter().any(serves) {
             return Ok(());

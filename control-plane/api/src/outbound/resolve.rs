@@ -4,10 +4,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ::http::HeaderValue;
+use k8s_openapi::api::core::v1::{ObjectReference, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
-use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_codec::Codec;
+use pintle_kube_types::access::Usability;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::{Object, Status};
-use serde_json::Value;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::validation::Url;
@@ -108,7 +111,7 @@ impl Resolver {
         let revisions: Vec<u64> = revisions.chain([service.revision]).collect();
         let mut cached = self.cached.lock();
         if cached.0 != revisions {
-            let service = service.object().map_err(|status| unreadable(&status))?;
+            let service = typed(service.object())?;
             *cached = (revisions, of_service(&service, *port, &slices)?.into());
         }
         if cached.1.is_empty() {
@@ -122,55 +125,63 @@ pub(super) fn unreadable(status: &Status) -> Error {
     Error::Transport(status.message.clone())
 }
 
+fn typed<T: Codec>(object: Result<Object, Status>) -> Result<T, Error> {
+    let object = object.map_err(|status| unreadable(&status))?;
+    T::from_json_map(&object.0).map_err(|error| Error::Transport(error.to_string()))
+}
+
 /// The ready endpoints of a Service's port or, as in the data path, the terminating ones that still serve.
-fn of_service(service: &Object, port: u16, slices: &[Arc<Entry>]) -> Result<Vec<Endpoint>, Error> {
-    if at(service, "/spec/type") == "ExternalName" {
+fn of_service(service: &Service, port: u16, slices: &[Arc<Entry>]) -> Result<Vec<Endpoint>, Error> {
+    let spec = service.spec.or_zero();
+    if spec.type_.or_zero() == "ExternalName" {
         return Ok(vec![Endpoint {
-            host: text(at(service, "/spec/externalName")).to_owned(),
+            host: spec.external_name.or_zero().to_owned(),
             port,
             pod: None,
         }]);
     }
-    let port_name = items(at(service, "/spec/ports"))
+    let port_name = spec
+        .ports
+        .or_zero()
         .iter()
-        .find(|known| known["port"] == port && known["protocol"] == "TCP")
-        .map(|known| text(&known["name"]))
-        .ok_or_else(|| Error::PortNotFound(service.name().unwrap_or_default().to_owned(), port))?;
+        .find(|known| known.port == i32::from(port) && known.protocol.or_zero() == "TCP")
+        .map(|known| known.name.or_zero())
+        .ok_or_else(|| Error::PortNotFound(service.name().to_owned(), port))?;
     let (mut ready, mut terminating) = (Vec::new(), Vec::new());
     for slice in slices {
-        let slice = slice.object_with_version();
-        let slice = slice.map_err(|status| unreadable(&status))?;
-        let target = items(at(&slice, "/ports"))
+        let slice: EndpointSlice = typed(slice.object_with_version())?;
+        let target = slice
+            .ports
+            .or_zero()
             .iter()
-            .find(|known| text(&known["name"]) == port_name)
-            .and_then(|known| u16::try_from(known["port"].as_u64()?).ok());
+            .find(|known| known.name.or_zero() == port_name)
+            .and_then(|known| u16::try_from(known.port?).ok());
         let Some(port) = target else { continue };
-        for endpoint in items(at(&slice, "/endpoints")) {
-            let (host, conditions) = (text(&endpoint["addresses"][0]), &endpoint["conditions"]);
-            let list = if host.parse::<IpAddr>().is_err() {
-                continue;
-            } else if conditions["ready"] != false {
-                &mut ready
-            } else if conditions["serving"] == true && conditions["terminating"] == true {
-                &mut terminating
-            } else {
+        for endpoint in slice.endpoints.or_zero() {
+            let host = endpoint.addresses.first();
+            let Some(host) = host.filter(|host| host.parse::<IpAddr>().is_ok()) else {
                 continue;
             };
+            let list = match endpoint.usability() {
+                Usability::Ready => &mut ready,
+                Usability::Draining => &mut terminating,
+                Usability::No => continue,
+            };
             list.push(Endpoint {
-                host: host.to_owned(),
+                host: host.clone(),
                 port,
-                pod: pod_of(&endpoint["targetRef"], service),
+                pod: pod_of(endpoint.target_ref.or_zero(), service),
             });
         }
     }
     Ok(if ready.is_empty() { terminating } else { ready })
 }
 
-fn pod_of(reference: &Value, service: &Object) -> Option<PodReference> {
-    let namespace = reference["namespace"].as_str().or(service.namespace());
-    (reference["kind"] == "Pod").then(|| PodReference {
-        namespace: namespace.unwrap_or_default().to_owned(),
-        name: text(&reference["name"]).to_owned(),
-        uid: text(&reference["uid"]).to_owned(),
+fn pod_of(reference: &ObjectReference, service: &Service) -> Option<PodReference> {
+    let namespace = reference.namespace.as_deref();
+    (reference.kind.or_zero() == "Pod").then(|| PodReference {
+        namespace: namespace.unwrap_or(service.namespace()).to_owned(),
+        name: reference.name.or_zero().to_owned(),
+        uid: reference.uid.or_zero().to_owned(),
     })
 }

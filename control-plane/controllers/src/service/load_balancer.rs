@@ -393,10 +393,7 @@ impl LoadBalancers {
         let endpoints = slices
             .iter()
             .flat_map(|slice| slice.endpoints.iter().flatten());
-        let ready = endpoints.filter(|endpoint| {
-            let conditions = endpoint.conditions.as_ref();
-            conditions.and_then(|conditions| conditions.ready) != Some(false)
-        });
+        let ready = endpoints.filter(|endpoint| endpoint.is_ready());
         Some(ready.filter_map(|it| it.node_name.clone()).collect_tree())
     }
 

@@ -72,8 +72,8 @@ pub(super) fn describe_port(number: i32, protocol: &str, name: &str) -> String {
     }
 }
 
-/// The ready endpoints of a slice. One that does not report its readiness counts as ready.
+/// The ready endpoints of a slice.
 pub(super) fn ready_in(slice: &EndpointSlice) -> impl Iterator<Item = &Endpoint> {
     let endpoints = slice.endpoints.or_zero().iter();
-    endpoints.filter(|endpoint| endpoint.conditions.or_zero().ready != Some(false))
+    endpoints.filter(|endpoint| endpoint.is_ready())
 }

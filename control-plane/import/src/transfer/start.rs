@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::load_balancer;
 use pintle_util::sort::CollectTree as _;
@@ -74,7 +74,7 @@ impl Run<'_> {
                 let is_ready = own
                     .filter_map(|slice| slice.typed.get::<EndpointSlice>())
                     .flat_map(|slice| slice.endpoints.or_zero())
-                    .any(|endpoint| endpoint.conditions.or_zero().ready != Some(false));
+                    .any(Endpoint::is_ready);
                 Ok((!is_ready).then(|| {
                     format!(
                         "run `pintle why service/{service} -n {home}`, or pass --waive {}",

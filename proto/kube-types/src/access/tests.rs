@@ -4,11 +4,12 @@ use k8s_openapi::Resource;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Node, Pod, PodTemplate, ReplicationController};
+use k8s_openapi::api::discovery::v1::Endpoint;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::prelude::*;
-use super::{HostPort, Workload, controller_in, template_pointer};
+use super::{HostPort, Usability, Workload, controller_in, template_pointer};
 use crate::Object;
 
 /// An object through its type, and as JSON.
@@ -115,4 +116,25 @@ fn a_template_is_where_its_pointer_says() {
     check::<ReplicationController>();
     check::<StatefulSet>();
     assert_eq!(template_pointer("example.com", "Deployment"), None);
+}
+
+/// As in kube-proxy's `endpointslicecache.go`: a missing `serving` is true, and does not follow `ready`.
+#[test]
+fn a_missing_condition_of_an_endpoint_has_its_default() {
+    for (conditions, expected) in [
+        (json!(null), Usability::Ready),
+        (json!({"terminating": true}), Usability::Ready),
+        (json!({"ready": false}), Usability::No),
+        (
+            json!({"ready": false, "terminating": true}),
+            Usability::Draining,
+        ),
+        (
+            json!({"ready": false, "serving": false, "terminating": true}),
+            Usability::No,
+        ),
+    ] {
+        let (endpoint, _) = both::<Endpoint>(json!({"conditions": conditions}));
+        assert_eq!(endpoint.usability(), expected, "{conditions}");
+    }
 }

@@ -126,7 +126,7 @@ impl<'a> Cluster<'a> {
                 continue;
             }
             for endpoint in slice.endpoints.iter().flatten() {
-                let is_ready = endpoint.conditions.as_ref().and_then(|it| it.ready) != Some(false);
+                let is_ready = endpoint.is_ready();
                 let address = endpoint
                     .addresses
                     .first()
