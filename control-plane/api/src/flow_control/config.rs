@@ -3,10 +3,13 @@
 use std::sync::Arc;
 
 use ::http::HeaderValue;
+use k8s_openapi::api::flowcontrol::v1::{
+    self as api, FlowSchema, PriorityLevelConfiguration, PriorityLevelConfigurationSpec,
+};
+use pintle_kube_codec::Codec;
 use pintle_kube_types::Object;
-use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::Order as _;
-use serde_json::Value;
 
 use super::defaults::{self, CATCH_ALL};
 use super::metrics::Stats;
@@ -80,20 +83,20 @@ struct Names(Option<Vec<String>>);
 impl Config {
     /// Stands in for missing mandatory objects, and leaves out schemas whose level is missing.
     pub(super) fn new(schemas: &[Object], levels: &[Object], previous: &Self) -> Self {
-        let mandatory = (defaults::mandatory_schemas(), defaults::mandatory_levels());
-        let levels = with_missing(levels, &mandatory.1);
+        let levels: Vec<PriorityLevelConfiguration> =
+            with_missing(levels, &defaults::mandatory_levels());
         let shares =
-            |level: &Object| u64::from(number(&section(level)["nominalConcurrencyShares"]));
-        let total = levels.iter().map(|level| shares(level)).sum::<u64>().max(1);
+            |level: &PriorityLevelConfiguration| u64::from(Shares::of(&level.spec).nominal);
+        let total = levels.iter().map(shares).sum::<u64>().max(1);
         let levels = levels.iter().map(|level| {
             let nominal = (u64::from(SERVER_SEATS) * shares(level)).div_ceil(total);
             Arc::new(Level::new(level, nominal))
         });
         let levels: Vec<_> = levels.collect();
-        let schemas = with_missing(schemas, &mandatory.0).into_iter();
-        let schemas = schemas.filter_map(|schema| {
-            let name = text(at(schema, "/spec/priorityLevelConfiguration/name"));
-            let level = levels.iter().find(|level| &*level.name == name)?;
+        let schemas: Vec<FlowSchema> = with_missing(schemas, &defaults::mandatory_schemas());
+        let schemas = schemas.iter().filter_map(|schema| {
+            let name = &schema.spec.priority_level_configuration.name;
+            let level = levels.iter().find(|level| *level.name == **name)?;
             Some(Arc::new(Schema::new(schema, level.clone(), previous)))
         });
         let mut schemas: Vec<_> = schemas.collect();
@@ -109,56 +112,78 @@ impl Config {
     }
 }
 
-fn with_missing<'a>(stored: &'a [Object], mandatory: &'a [Object]) -> Vec<&'a Object> {
+fn with_missing<T: Codec>(stored: &[Object], mandatory: &[Object]) -> Vec<T> {
     let is_missing = |object: &&Object| stored.iter().all(|it| it.name() != object.name());
     let missing = mandatory.iter().filter(is_missing);
-    stored.iter().chain(missing).collect()
+    let typed = |object: &Object| {
+        let (kind, name) = (object.kind(), object.name());
+        T::from_json_map(&object.0)
+            .inspect_err(|error| tracing::warn!(kind, name, %error, "flow control ignores an object that does not decode"))
+            .ok()
+    };
+    stored.iter().chain(missing).filter_map(typed).collect()
 }
 
-/// The part of a level's spec that its type selects.
-fn section(level: &Object) -> &Value {
-    match text(at(level, "/spec/type")) {
-        "Exempt" => at(level, "/spec/exempt"),
-        _ => at(level, "/spec/limited"),
+/// What both types of level have.
+struct Shares {
+    nominal: u32,
+    lendable_percent: u32,
+}
+
+impl Shares {
+    /// Validation allows only the section that the level's type selects.
+    fn of(spec: &PriorityLevelConfigurationSpec) -> Self {
+        let (nominal, lendable) = match (&spec.limited, &spec.exempt) {
+            (Some(limited), _) => (limited.nominal_concurrency_shares, limited.lendable_percent),
+            (None, Some(exempt)) => (exempt.nominal_concurrency_shares, exempt.lendable_percent),
+            (None, None) => (None, None),
+        };
+        Self {
+            nominal: number(nominal),
+            lendable_percent: number(lendable),
+        }
     }
 }
 
-fn number(value: &Value) -> u32 {
-    let number = value.as_u64().and_then(|number| number.try_into().ok());
-    number.unwrap_or(0)
+fn number(value: Option<i32>) -> u32 {
+    value.and_then(|number| number.try_into().ok()).unwrap_or(0)
 }
 
-fn uid(object: &Object) -> HeaderValue {
-    let uid = HeaderValue::from_str(object.uid().unwrap_or_default());
-    uid.unwrap_or(HeaderValue::from_static(""))
+fn header(uid: &str) -> HeaderValue {
+    HeaderValue::from_str(uid).unwrap_or(HeaderValue::from_static(""))
 }
 
 impl Level {
-    fn new(object: &Object, nominal: u64) -> Self {
-        let spec = section(object);
+    fn new(object: &PriorityLevelConfiguration, nominal: u64) -> Self {
+        let limited = object.spec.limited.as_ref();
         let seats =
             |seats: u64| u32::try_from(seats).map_or(SERVER_SEATS, |it| it.min(SERVER_SEATS));
-        let percent = |value: &Value| seats((nominal * u64::from(number(value)) + 50) / 100);
-        let (nominal, queuing) = (seats(nominal), &spec["limitResponse"]["queuing"]);
-        let hand_size = number(&queuing["handSize"]).max(1);
-        let overflow = match text(&spec["limitResponse"]["type"]) {
-            "" => Overflow::Exempt,
-            "Queue" => Overflow::Queue {
-                queues: number(&queuing["queues"]),
+        let percent = |value: u32| seats((nominal * u64::from(value) + 50) / 100);
+        let nominal = seats(nominal);
+        let queuing = limited.and_then(|limited| limited.limit_response.queuing.clone());
+        let queuing = queuing.unwrap_or_default();
+        let hand_size = number(queuing.hand_size).max(1);
+        let overflow = match limited.map(|limited| limited.limit_response.type_.as_str()) {
+            None => Overflow::Exempt,
+            Some("Queue") => Overflow::Queue {
+                queues: number(queuing.queues),
                 hand_size,
-                length_limit: number(&queuing["queueLengthLimit"]) as usize,
+                length_limit: number(queuing.queue_length_limit) as usize,
             },
-            _ => Overflow::Reject,
+            Some(_) => Overflow::Reject,
         };
-        let borrowable = Some(&spec["borrowingLimitPercent"]).filter(|it| !it.is_null());
+        let borrowable = match limited.and_then(|limited| limited.borrowing_limit_percent) {
+            None => SERVER_SEATS,
+            limit => percent(number(limit)),
+        };
         let max_width = (nominal * 15).div_ceil(100).min(nominal / hand_size);
         Self {
-            name: object.name().unwrap_or_default().into(),
-            uid: uid(object),
+            name: object.name().into(),
+            uid: header(object.uid()),
             limits: Limits {
                 nominal,
-                lendable: percent(&spec["lendablePercent"]),
-                borrowable: borrowable.map_or(SERVER_SEATS, percent),
+                lendable: percent(Shares::of(&object.spec).lendable_percent),
+                borrowable,
                 overflow,
             },
             max_width: max_width.clamp(1, MAX_WIDTH),
@@ -168,22 +193,23 @@ impl Level {
 }
 
 impl Schema {
-    fn new(object: &Object, level: Arc<Level>, previous: &Config) -> Self {
-        let (name, spec) = (object.name().unwrap_or_default(), at(object, "/spec"));
+    fn new(object: &FlowSchema, level: Arc<Level>, previous: &Config) -> Self {
+        let (name, spec) = (object.name(), &object.spec);
         let mut known = previous.schemas.iter();
         let known = known.find(|it| it.name == name && it.level.name == level.name);
+        let method = spec.distinguisher_method.as_ref();
         Self {
             name: name.to_owned(),
-            uid: uid(object),
+            uid: header(object.uid()),
             stats: known.map_or_default(|it| it.stats.clone()),
             level,
-            precedence: number(&spec["matchingPrecedence"]),
-            distinguisher: match text(&spec["distinguisherMethod"]["type"]) {
-                "ByUser" => Distinguisher::User,
-                "ByNamespace" => Distinguisher::Namespace,
+            precedence: number(spec.matching_precedence),
+            distinguisher: match method.map(|method| method.type_.as_str()) {
+                Some("ByUser") => Distinguisher::User,
+                Some("ByNamespace") => Distinguisher::Namespace,
                 _ => Distinguisher::None,
             },
-            rules: items(&spec["rules"]).iter().map(Rule::new).collect(),
+            rules: spec.rules.or_zero().iter().map(Rule::new).collect(),
         }
     }
 
@@ -198,24 +224,21 @@ impl Schema {
 }
 
 impl Rule {
-    fn new(rule: &Value) -> Self {
-        let resource = |rule: &Value| ResourceRule {
-            verbs: Names::new(&rule["verbs"]),
-            groups: Names::new(&rule["apiGroups"]),
-            resources: Names::new(&rule["resources"]),
-            namespaces: Names::new(&rule["namespaces"]),
-            cluster_scope: rule["clusterScope"] == true,
+    fn new(rule: &api::PolicyRulesWithSubjects) -> Self {
+        let resource = |rule: &api::ResourcePolicyRule| ResourceRule {
+            verbs: Names::new(&rule.verbs),
+            groups: Names::new(&rule.api_groups),
+            resources: Names::new(&rule.resources),
+            namespaces: Names::new(rule.namespaces.or_zero()),
+            cluster_scope: rule.cluster_scope == Some(true),
         };
-        let path = |rule: &Value| {
-            (
-                Names::new(&rule["verbs"]),
-                Names::new(&rule["nonResourceURLs"]),
-            )
+        let path = |rule: &api::NonResourcePolicyRule| {
+            (Names::new(&rule.verbs), Names::new(&rule.non_resource_urls))
         };
         Self {
-            subjects: items(&rule["subjects"]).iter().map(Subject::new).collect(),
-            resources: items(&rule["resourceRules"]).iter().map(resource).collect(),
-            paths: items(&rule["nonResourceRules"]).iter().map(path).collect(),
+            subjects: rule.subjects.iter().filter_map(Subject::new).collect(),
+            resources: rule.resource_rules.or_zero().iter().map(resource).collect(),
+            paths: rule.non_resource_rules.or_zero().iter().map(path).collect(),
         }
     }
 
@@ -238,17 +261,23 @@ fn covers(url: &str, path: &str) -> bool {
 }
 
 impl Subject {
-    fn new(subject: &Value) -> Self {
-        let of = |field: &str| text(&subject[field]["name"]);
-        let namespace = text(&subject["serviceAccount"]["namespace"]);
-        let prefix = format!("{SERVICE_ACCOUNT_PREFIX}{namespace}:");
-        match text(&subject["kind"]) {
-            "User" | "Group" if of("user") == "*" || of("group") == "*" => Self::Anyone,
-            "User" => Self::User(of("user").to_owned()),
-            "Group" => Self::Group(of("group").to_owned()),
-            _ if of("serviceAccount") == "*" => Self::Prefix(prefix),
-            _ => Self::User(prefix + of("serviceAccount")),
-        }
+    /// Validation allows only the member that the subject's kind selects.
+    fn new(subject: &api::Subject) -> Option<Self> {
+        let user = subject.user.as_ref().map(|user| user.name.as_str());
+        let group = subject.group.as_ref().map(|group| group.name.as_str());
+        Some(match (user, group) {
+            (Some("*"), _) | (_, Some("*")) => Self::Anyone,
+            (Some(user), _) => Self::User(user.to_owned()),
+            (_, Some(group)) => Self::Group(group.to_owned()),
+            (None, None) => {
+                let account = subject.service_account.as_ref()?;
+                let prefix = format!("{SERVICE_ACCOUNT_PREFIX}{}:", account.namespace);
+                match account.name.as_str() {
+                    "*" => Self::Prefix(prefix),
+                    name => Self::User(prefix + name),
+                }
+            }
+        })
     }
 
     fn matches(&self, user: &UserInfo) -> bool {
@@ -275,9 +304,8 @@ impl ResourceRule {
 }
 
 impl Names {
-    fn new(list: &Value) -> Self {
-        let names: Vec<_> = items(list).iter().map(|it| text(it).to_owned()).collect();
-        Self((names != ["*"]).then_some(names))
+    fn new(names: &[String]) -> Self {
+        Self((names != ["*"]).then(|| names.to_vec()))
     }
 
     fn any(&self, matches: impl Fn(&str) -> bool) -> bool {
