@@ -3,12 +3,14 @@
 use std::collections::HashSet;
 
 use k8s_openapi::api::admissionregistration::v1::{
-    MutatingAdmissionPolicy, ValidatingAdmissionPolicy,
+    MatchCondition, MutatingAdmissionPolicy, MutatingAdmissionPolicySpec, Mutation, ParamKind,
+    ValidatingAdmissionPolicy, ValidatingAdmissionPolicySpec, Validation, Variable,
 };
 use pintle_api::admission::matching::validation as criteria;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, decode, keep_metadata};
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::defaults::{default_absent, object_at};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::object::object_entry;
@@ -59,13 +61,16 @@ impl Strategy for Phase {
         if let Change::Status(_) = change {
             return validate_status(new, errors);
         }
-        let (spec, path) = (at(new, "/spec"), Path::new("spec"));
-        let environment = validate_shared(spec, &path, errors);
+        let (constraints, path) = (at(new, "/spec/matchConstraints"), Path::new("spec"));
         if *self == Self::Validating {
-            let name = new.name().unwrap_or_default();
-            validate_validating(name, spec, &path, &environment, errors);
-        } else {
-            validate_mutating(spec, &path, &environment, errors);
+            if let Some(policy) = decode::<ValidatingAdmissionPolicy>(new, errors) {
+                let spec = policy.spec.unwrap_or_default();
+                let name = new.name().unwrap_or_default();
+                validate_validating(name, &spec, constraints, &path, errors);
+            }
+        } else if let Some(policy) = decode::<MutatingAdmissionPolicy>(new, errors) {
+            let spec = policy.spec.unwrap_or_default();
+            validate_mutating(&spec, constraints, &path, errors);
         }
     }
 
@@ -86,21 +91,29 @@ impl Strategy for Phase {
     }
 }
 
-/// Validates what both kinds have, and returns the environment of their other expressions.
-fn validate_shared(spec: &Value, path: &Path, errors: &mut ErrorList) -> Environment {
-    let failure_policy = spec["failurePolicy"].as_str();
+/// The fields that both kinds have.
+struct Shared<'a> {
+    failure_policy: Option<&'a str>,
+    param_kind: Option<&'a ParamKind>,
+    /// As JSON, because webhooks and bindings share the rules for these.
+    constraints: &'a Value,
+    conditions: &'a [MatchCondition],
+    variables: &'a [Variable],
+}
+
+/// Returns the environment of the policy's other expressions.
+fn validate_shared(spec: &Shared<'_>, path: &Path, errors: &mut ErrorList) -> Environment {
     let supported = ["Fail", "Ignore"];
     one_of_if_set(
         errors,
         &path.child("failurePolicy"),
-        failure_policy,
+        spec.failure_policy,
         &supported,
     );
-    let param_kind = spec.get("paramKind");
-    if let Some(kind) = param_kind {
+    if let Some(kind) = spec.param_kind {
         validate_param_kind(kind, &path.child("paramKind"), errors);
     }
-    let (constraints, at) = (&spec["matchConstraints"], path.child("matchConstraints"));
+    let (constraints, at) = (spec.constraints, path.child("matchConstraints"));
     criteria::match_resources(constraints, &at, errors);
     if constraints.is_null() {
         errors.push(FieldError::required(&at, ""));
@@ -108,16 +121,16 @@ fn validate_shared(spec: &Value, path: &Path, errors: &mut ErrorList) -> Environ
         errors.push(FieldError::required(&at.child("resourceRules"), ""));
     }
 
-    let mut environment = Environment::new(param_kind.is_some());
-    let conditions = items(&spec["matchConditions"]).iter();
-    let conditions = conditions.map(|it| (text(&it["name"]), text(&it["expression"])));
+    let mut environment = Environment::new(spec.param_kind.is_some());
+    let conditions = spec.conditions.iter();
+    let conditions = conditions.map(|it| (it.name.as_str(), it.expression.as_str()));
     let at = path.child("matchConditions");
     validate_conditions_in(&environment, errors, &at, conditions);
 
     let mut seen = HashSet::new();
-    for (index, variable) in items(&spec["variables"]).iter().enumerate() {
+    for (index, variable) in spec.variables.iter().enumerate() {
         let path = path.child("variables").index(index);
-        let (name, at) = (text(&variable["name"]), path.child("name"));
+        let (name, at) = (variable.name.as_str(), path.child("name"));
         if name.trim().is_empty() {
             errors.push(FieldError::required(&at, "name is not specified"));
         } else if !is_identifier(name) {
@@ -127,7 +140,7 @@ fn validate_shared(spec: &Value, path: &Path, errors: &mut ErrorList) -> Environ
             // Kubernetes accepts this, and earlier variables then see the later value.
             errors.push(FieldError::duplicate(&at, name));
         }
-        let (source, at) = (text(&variable["expression"]), path.child("expression"));
+        let (source, at) = (variable.expression.as_str(), path.child("expression"));
         if source.trim().is_empty() {
             errors.push(FieldError::required(&at, "expression is not specified"));
         } else {
@@ -143,8 +156,8 @@ fn is_identifier(name: &str) -> bool {
     pintle_cel::escape(&plain).is_some_and(|escaped| escaped == plain)
 }
 
-fn validate_param_kind(kind: &Value, path: &Path, errors: &mut ErrorList) {
-    let (api_version, at) = (text(&kind["apiVersion"]), path.child("apiVersion"));
+fn validate_param_kind(kind: &ParamKind, path: &Path, errors: &mut ErrorList) {
+    let (api_version, at) = (kind.api_version.or_zero(), path.child("apiVersion"));
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     if api_version.is_empty() {
         errors.push(FieldError::required(&at, ""));
@@ -162,7 +175,7 @@ fn validate_param_kind(kind: &Value, path: &Path, errors: &mut ErrorList) {
             invalid_joined(errors, &at, version, "", &names::dns1035_label(version));
         }
     }
-    let (kind, at) = (text(&kind["kind"]), path.child("kind"));
+    let (kind, at) = (kind.kind.or_zero(), path.child("kind"));
     if kind.is_empty() {
         errors.push(FieldError::required(&at, ""));
     } else {
@@ -181,15 +194,21 @@ fn invalid_joined(errors: &mut ErrorList, at: &Path, value: &str, prefix: &str, 
 
 fn validate_validating(
     name: &str,
-    spec: &Value,
+    spec: &ValidatingAdmissionPolicySpec,
+    constraints: &Value,
     path: &Path,
-    environment: &Environment,
     errors: &mut ErrorList,
 ) {
-    let (validations, annotations) = (
-        items(&spec["validations"]),
-        items(&spec["auditAnnotations"]),
-    );
+    let shared = Shared {
+        failure_policy: spec.failure_policy.as_deref(),
+        param_kind: spec.param_kind.as_ref(),
+        constraints,
+        conditions: spec.match_conditions.or_zero(),
+        variables: spec.variables.or_zero(),
+    };
+    let environment = validate_shared(&shared, path, errors);
+    let validations = spec.validations.or_zero();
+    let annotations = spec.audit_annotations.or_zero();
     if validations.is_empty() && annotations.is_empty() {
         for field in ["validations", "auditAnnotations"] {
             let detail = "validations or auditAnnotations must contain at least one item";
@@ -198,17 +217,17 @@ fn validate_validating(
     }
     for (index, validation) in validations.iter().enumerate() {
         let path = path.child("validations").index(index);
-        validate_validation(validation, &path, environment, errors);
+        validate_validation(validation, &path, &environment, errors);
     }
     let path = path.child("auditAnnotations");
     if annotations.len() > MAX_AUDIT_ANNOTATIONS {
         let detail = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
-        errors.push(FieldError::invalid(&path, annotations, detail));
+        errors.push(FieldError::invalid(&path, json!(annotations), detail));
     }
     let mut seen = HashSet::new();
     for (index, annotation) in annotations.iter().enumerate() {
         let path = path.index(index);
-        let (key, at) = (text(&annotation["key"]), path.child("key"));
+        let (key, at) = (annotation.key.as_str(), path.child("key"));
         if name.is_empty() {
             let detail = "requires metadata.name be non-empty";
             errors.push(FieldError::invalid(&at, key, detail));
@@ -220,7 +239,7 @@ fn validate_validating(
             errors.push(FieldError::duplicate(&at, key));
         }
         let at = path.child("valueExpression");
-        match text(&annotation["valueExpression"]).trim() {
+        match annotation.value_expression.trim() {
             "" => errors.push(FieldError::required(
                 &at,
                 "valueExpression is not specified",
@@ -236,19 +255,19 @@ fn validate_validating(
 }
 
 fn validate_validation(
-    validation: &Value,
+    validation: &Validation,
     path: &Path,
     environment: &Environment,
     errors: &mut ErrorList,
 ) {
     const BLANK: &str = "must be non-empty if specified";
-    let (source, at) = (text(&validation["expression"]), path.child("expression"));
+    let (source, at) = (validation.expression.as_str(), path.child("expression"));
     if source.trim().is_empty() {
         errors.push(FieldError::required(&at, "expression is not specified"));
     } else {
         environment.validate(errors, &at, source, Purpose::Condition);
     }
-    if let Some(source) = validation["messageExpression"].as_str() {
+    if let Some(source) = validation.message_expression.as_deref() {
         let at = path.child("messageExpression");
         if source.trim().is_empty() {
             errors.push(FieldError::invalid(&at, source, BLANK));
@@ -256,7 +275,7 @@ fn validate_validation(
             environment.validate(errors, &at, source, Purpose::Message);
         }
     }
-    if let Some(message) = validation["message"].as_str() {
+    if let Some(message) = validation.message.as_deref() {
         let at = path.child("message");
         if message.trim().is_empty() {
             errors.push(FieldError::invalid(&at, message, BLANK));
@@ -266,23 +285,36 @@ fn validate_validation(
         }
     }
     let reasons = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
-    let reason = validation["reason"].as_str();
+    let reason = validation.reason.as_deref();
     one_of_if_set(errors, &path.child("reason"), reason, &reasons);
 }
 
-fn validate_mutating(spec: &Value, path: &Path, environment: &Environment, errors: &mut ErrorList) {
+fn validate_mutating(
+    spec: &MutatingAdmissionPolicySpec,
+    constraints: &Value,
+    path: &Path,
+    errors: &mut ErrorList,
+) {
+    let shared = Shared {
+        failure_policy: spec.failure_policy.as_deref(),
+        param_kind: spec.param_kind.as_ref(),
+        constraints,
+        conditions: spec.match_conditions.or_zero(),
+        variables: spec.variables.or_zero(),
+    };
+    let environment = validate_shared(&shared, path, errors);
     let at = path.child("matchConstraints");
-    refuse_delete(&spec["matchConstraints"], &at, errors);
-    let (mutations, at) = (items(&spec["mutations"]), path.child("mutations"));
+    refuse_delete(constraints, &at, errors);
+    let (mutations, at) = (spec.mutations.or_zero(), path.child("mutations"));
     if mutations.is_empty() {
         let detail = "mutations must contain at least one item";
         errors.push(FieldError::required(&at, detail));
     }
     for (index, mutation) in mutations.iter().enumerate() {
-        validate_mutation(mutation, &at.index(index), environment, errors);
+        validate_mutation(mutation, &at.index(index), &environment, errors);
     }
     let at = path.child("reinvocationPolicy");
-    let reinvocation = spec["reinvocationPolicy"].as_str();
+    let reinvocation = spec.reinvocation_policy.as_deref();
     one_of(errors, &at, reinvocation, &["IfNeeded", "Never"]);
 }
 
@@ -297,26 +329,30 @@ pub(super) fn refuse_delete(resources: &Value, path: &Path, errors: &mut ErrorLi
 }
 
 fn validate_mutation(
-    mutation: &Value,
+    mutation: &Mutation,
     path: &Path,
     environment: &Environment,
     errors: &mut ErrorList,
 ) {
-    let patch_type = text(&mutation["patchType"]);
-    let (field, other, purpose) = match patch_type {
-        "JSONPatch" => ("jsonPatch", "applyConfiguration", Purpose::JsonPatch),
-        "ApplyConfiguration" => (
-            "applyConfiguration",
-            "jsonPatch",
-            Purpose::ApplyConfiguration,
-        ),
+    let patch_type = mutation.patch_type.as_str();
+    // Each member's name, and its expression if the member is there.
+    let patch = mutation.json_patch.as_ref();
+    let patch = ("jsonPatch", patch.map(|it| it.expression.or_zero()));
+    let apply = mutation.apply_configuration.as_ref();
+    let apply = (
+        "applyConfiguration",
+        apply.map(|it| it.expression.or_zero()),
+    );
+    let ((field, source), (other, unwanted), purpose) = match patch_type {
+        "JSONPatch" => (patch, apply, Purpose::JsonPatch),
+        "ApplyConfiguration" => (apply, patch, Purpose::ApplyConfiguration),
         _ => {
             let (at, supported) = (path.child("patchType"), ["ApplyConfiguration", "JSONPatch"]);
             return one_of(errors, &at, Some(patch_type), &supported);
         }
     };
     let at = path.child(field);
-    match mutation.get(field).map(|it| text(&it["expression"]).trim()) {
+    match source.map(str::trim) {
         None => {
             let detail = format!("must be specified when patchType is {patch_type}");
             errors.push(FieldError::required(&at, detail));
@@ -324,7 +360,7 @@ fn validate_mutation(
         Some("") => errors.push(FieldError::required(&at.child("expression"), "")),
         Some(source) => environment.validate(errors, &at.child("expression"), source, purpose),
     }
-    if mutation.get(other).is_some() {
+    if unwanted.is_some() {
         let detail = format!("must not be specified when patchType is {patch_type}");
         let (at, shown) = (path.child(other), format!("{{{other}}}"));
         errors.push(FieldError::invalid(&at, shown, detail));
@@ -332,19 +368,20 @@ fn validate_mutation(
 }
 
 fn validate_status(policy: &Object, errors: &mut ErrorList) {
+    let policy = decode::<ValidatingAdmissionPolicy>(policy, errors);
+    let status = policy.and_then(|it| it.status).unwrap_or_default();
     let path = Path::new("status.typeChecking.expressionWarnings");
-    let warnings = items(at(policy, "/status/typeChecking/expressionWarnings"));
-    for (index, warning) in warnings.iter().enumerate() {
+    let warnings = status.type_checking.and_then(|it| it.expression_warnings);
+    for (index, warning) in warnings.or_zero().iter().enumerate() {
         let path = path.index(index);
-        if text(&warning["warning"]).is_empty() {
+        if warning.warning.is_empty() {
             errors.push(FieldError::required(&path.child("warning"), ""));
         }
-        if text(&warning["fieldRef"]).trim().is_empty() {
+        if warning.field_ref.trim().is_empty() {
             errors.push(FieldError::required(&path.child("fieldRef"), ""));
         }
     }
-    let status = decode::<ValidatingAdmissionPolicy>(policy, errors).and_then(|it| it.status);
-    let conditions = status.and_then(|it| it.conditions).unwrap_or_default();
+    let conditions = status.conditions.unwrap_or_default();
     meta::conditions(&conditions, &Path::new("status.conditions"), errors);
 }
 
