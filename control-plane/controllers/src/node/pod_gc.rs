@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use pintle_client::{Client, DeleteParams, Informer, InformerEvent, PodView, object_key};
+use pintle_kube_types::access::PodFields;
 use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::Order as _;
 use serde_json::json;
@@ -144,7 +145,7 @@ impl PodGc {
     async fn prune(&self) -> Result<(), ReconcileError> {
         let keys = self.finished.lock().clone();
         let mut finished: Vec<_> = keys.iter().filter_map(|key| self.pods.get(key)).collect();
-        finished.retain(|pod| pod.has_ended());
+        finished.retain(PodFields::has_ended);
         for pod in excess(finished, self.threshold.load(Ordering::Relaxed)) {
             tracing::info!(pod = object_key(&pod.metadata), "deleting a finished pod");
             self.delete(&pod).await?;

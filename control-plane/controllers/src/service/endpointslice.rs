@@ -11,6 +11,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, PodView, object_key};
+use pintle_kube_types::access::ObjectExt;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::reachability::is_unreachable;
 use pintle_kube_types::{Status, selector};
@@ -96,7 +97,7 @@ impl EndpointSlices {
     /// has, those of some Services are shared out.
     fn on_node(&self, event: &InformerEvent<Node>) {
         let (old, new) = objects::sides(event);
-        let Some(name) = new.or(old).map(|node| node.name()) else {
+        let Some(name) = new.or(old).map(ObjectExt::name) else {
             self.nodes_weighed.notify_one();
             return;
         };

@@ -12,6 +12,7 @@ use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use pintle_client::{Client, Informer, ListParams};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::ObjectExt;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::external::cluster_addresses;
 use pintle_kube_types::service_cidr::{ALLOCATOR, MANAGED_BY, cidrs};
@@ -79,7 +80,7 @@ impl ServiceCidrs {
         };
         let (addresses, _) = self.client.list::<IPAddress>(None, &params).await?;
         self.queue.pace(object.name(), addresses.len());
-        let names = addresses.iter().map(|it| it.name());
+        let names = addresses.iter().map(ObjectExt::name);
         Ok(names
             .filter_map(|it| it.parse::<IpAddr>().ok())
             .any(|address| {

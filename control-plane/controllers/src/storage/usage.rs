@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::{Client, Informer, PodView};
+use pintle_kube_types::access::ObjectExt;
 use pintle_kube_types::access::prelude::*;
 
 use super::shared::{self, BY_CLAIM};
@@ -51,7 +52,7 @@ impl ClaimUsage {
         host.route(&this.pods, &this, |this, event| {
             let (old, new) = objects::sides(event);
             let users = [old, new].map(|pod| pod.filter(|pod| needs_volumes(pod)));
-            let [before, after] = users.map(|pod| pod.map(|pod| pod.uid()));
+            let [before, after] = users.map(|pod| pod.map(ObjectExt::uid));
             if before != after {
                 for key in users.into_iter().flatten().flat_map(shared::claim_keys) {
                     this.queue.add(key);

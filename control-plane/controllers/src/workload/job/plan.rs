@@ -8,6 +8,7 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::PodView;
+use pintle_kube_types::access::PodFields;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::job::{IndexSet, is_indexed};
 use pintle_util::sort::Order as _;
@@ -276,7 +277,7 @@ impl Planner<'_> {
                 .delete
                 .extend(self.active.iter().take(BURST).cloned());
         }
-        if !tally.tracked.is_empty() || !self.pods.iter().all(|pod| pod.has_ended()) {
+        if !tally.tracked.is_empty() || !self.pods.iter().all(PodFields::has_ended) {
             return;
         }
         let start = self.plan.status.start_time.get_or_insert(Time(self.now)).0;
