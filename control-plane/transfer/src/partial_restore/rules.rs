@@ -107,7 +107,17 @@ pub(super) fn undecodable(object: &Object) -> impl FnOnce(Status) -> Status {
     }
 }
 
-/// The volumes and containers of a pod, or of a workload's pods. Many custom resources have them in the same places.
+/// The lists of a pod's spec that name its storage, each with the fields that are read of its items.
+const STORAGE_FIELDS: [(&str, &[&str]); 3] = [
+    (
+        "volumes",
+        &["name", "persistentVolumeClaim", "hostPath", "nfs", "iscsi"],
+    ),
+    ("containers", &["volumeMounts"]),
+    ("initContainers", &["volumeMounts"]),
+];
+
+/// The volumes and mounts of a pod, or of a workload's pods. Many custom resources have them in the same places.
 fn pod_storage(object: &Object) -> Result<PodSpec, Status> {
     let own = template_pointer(group(object), object.kind());
     let templates = own
@@ -117,8 +127,13 @@ fn pod_storage(object: &Object) -> Result<PodSpec, Status> {
     let spec = specs.next().unwrap_or_else(|| at(object, "/spec"));
     // The other fields of a custom resource need not be those of a pod.
     let mut fields = Object::default();
-    for field in ["volumes", "containers", "initContainers"] {
-        fields.set_path(&[field], spec[field].clone());
+    for (list, read) in STORAGE_FIELDS {
+        let reduce = |item: &Value| -> Value {
+            read.iter()
+                .map(|&field| (field, item[field].clone()))
+                .collect()
+        };
+        fields.set_path(&[list], items(&spec[list]).iter().map(reduce).collect());
     }
     match from_object(&fields) {
         Err(_) if own.is_none() && !is(object, POD) => Ok(PodSpec::default()),
@@ -412,4 +427,29 @@ pub(super) fn is_empty_default_account(object: &Object) -> bool {
         && object.0.keys().all(is_header)
         && object.labels().is_empty()
         && object.annotations().is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_custom_resource_with_its_own_form_of_container_still_has_its_storage() {
+        let container =
+            json!({"image": {"tag": "1"}, "env": {"A": "b"}, "volumeMounts": [{"name": "data"}]});
+        let volumes = json!([
+            {"name": "data", "hostPath": {"path": "/data"}},
+            {"name": "log", "persistentVolumeClaim": {"claimName": "log"}},
+            {"name": "key", "secret": "key"},
+        ]);
+        let database = json!({
+            "apiVersion": "example.com/v1", "kind": "Database", "metadata": {"name": "db"},
+            "spec": {"containers": [container], "volumes": volumes},
+        });
+        let spec = pod_storage(&Object::from_value(database).unwrap()).unwrap();
+        assert!(writes_in_place(&spec));
+        assert!(mounts(&spec, "log"));
+    }
 }
