@@ -98,10 +98,12 @@ fn fault(
 fn check_references(workload: &Item, objects: &Inventory, places: &[Place], sheet: &mut Sheet) {
     let mut references = workload.references();
     // Placement judges the node, and the storage plan the claims that a StatefulSet's templates have made.
+    // A pod moves without its ephemeral containers.
     references.retain(|reference| {
         !reference.is_optional
             && !reference.is::<Node>()
             && !reference.path().starts_with("spec.volumeClaimTemplates.")
+            && !reference.path().starts_with("spec.ephemeralContainers.")
     });
     let mut faults = Vec::new();
     // Without a name in the template, admission gives a pod the default account. Each cluster creates its own.

@@ -279,6 +279,22 @@ fn each_reference_of_a_running_workload_is_followed() {
     }
 }
 
+#[test]
+fn a_pod_does_not_need_what_only_its_ephemeral_containers_name() {
+    for (list, is_needed) in [("initContainers", true), ("ephemeralContainers", false)] {
+        let container = "{name: b, image: 'a:1', envFrom: [{secretRef: {name: gone}}]}";
+        let spec =
+            format!("spec: {{containers: [{{name: a, image: 'a:1'}}], {list}: [{container}]}}");
+        let status = "phase: Running, conditions: [{type: Ready, status: 'True'}]";
+        let objects = [
+            with_status(object("v1 Pod shop/a", &spec), status),
+            object("v1 ServiceAccount shop/default", ""),
+        ];
+        let report = assess(&objects, &Choices::default()).report().to_string();
+        assert_eq!(report.contains("need Secret gone"), is_needed, "{report}");
+    }
+}
+
 fn ephemeral(class: &str) -> String {
     let claim = format!(
         "storageClassName: {class}, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}"
