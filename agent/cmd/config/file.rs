@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use pintle_agent::config::NodeSettings;
 use pintle_control_plane::config::ClusterSpec;
+use pintle_yaml::Dialect;
+use serde::de::DeserializeOwned;
 
 use super::images::ImagesFile;
 use super::machine::MachineFile;
@@ -31,16 +33,16 @@ pub(crate) struct ConfigFile {
 impl ConfigFile {
     /// Reads each part from the same text.
     pub(super) fn from_text(text: &str) -> Result<Self, pintle_yaml::Error> {
-        pintle_yaml::from_str::<keys::Given>(text)?;
-        let machine: MachineFile = pintle_yaml::from_str(text)?;
+        part::<keys::Given>(text)?;
+        let machine: MachineFile = part(text)?;
         Ok(Self {
-            node: pintle_yaml::from_str(text)?,
-            resources: pintle_yaml::from_str(text)?,
-            images: pintle_yaml::from_str(text)?,
-            server: pintle_yaml::from_str(text)?,
+            node: part(text)?,
+            resources: part(text)?,
+            images: part(text)?,
+            server: part(text)?,
             cluster: ClusterSpec {
                 dns: machine.dns.rules(),
-                ..pintle_yaml::from_str(text)?
+                ..part(text)?
             },
             machine,
             source: None,
@@ -52,7 +54,7 @@ impl ConfigFile {
     pub(super) fn keys(&self) -> keys::Given {
         let text = self.source.as_ref().map_or("", |source| &source.text);
         // The text has been read before, so only a blank one is no map.
-        pintle_yaml::from_str(text).unwrap_or_default()
+        part(text).unwrap_or_default()
     }
 
     /// Like [`Self::of_agent`], but a demoted server may keep the settings that a promotion would need again.
@@ -97,6 +99,10 @@ impl ConfigFile {
     pub(crate) fn given_node_name<'a>(&'a self, flag: Option<&'a str>) -> Option<&'a str> {
         flag.or(self.machine.node_name.as_deref())
     }
+}
+
+fn part<T: DeserializeOwned + Send>(text: &str) -> Result<T, pintle_yaml::Error> {
+    pintle_yaml::document(text, Dialect::ConfigPart)
 }
 
 pub(super) fn has_settings(text: &str) -> bool {
@@ -158,6 +164,15 @@ mod tests {
             (Some(true), 16, None)
         );
         assert_eq!(file.cluster.eviction_rate, Some(1.0));
+    }
+
+    #[test]
+    fn a_string_may_look_like_a_number_that_overflows() {
+        let text =
+            "nodeLabels: {commit: 12e4567}\nregistries: {r.test: {username: me, password: .inf}}";
+        let file = read(text).unwrap();
+        assert_eq!(file.node.node_labels["commit"], "12e4567");
+        assert_eq!(file.keys().len(), 2);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::thread;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 pub use serde_saphyr::Spanned;
-use serde_saphyr::{DuplicateKeyPolicy, Options};
+use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy, Options};
 
 pub use crate::error::Error;
 
@@ -22,6 +22,9 @@ pub use crate::error::Error;
 pub enum Dialect {
     /// Configuration files. A leading zero does not make a number octal, and a repeated key is an error.
     Config,
+    /// The same for a type that skips other types' keys. A skipped value is read without a type, so a string such as
+    /// `12e4567` looks like a number that overflows. Here that is no error.
+    ConfigPart,
     /// Kubernetes manifests and CDI specifications. `0644` is octal, and a repeated key is an error.
     Manifest,
     /// Request bodies. `0644` is octal, and the visitor gets each repeated key, so that `fieldValidation` can decide.
@@ -30,17 +33,23 @@ pub enum Dialect {
 
 impl Dialect {
     fn options(self) -> Options {
+        let is_config = matches!(self, Self::Config | Self::ConfigPart);
         serde_saphyr::options! {
             // The parser's own limits refuse ordinary files. Those of `limits` replace them.
             budget: None,
             alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: usize::MAX },
             emit_comments: false,
-            legacy_octal_numbers: self != Self::Config,
+            legacy_octal_numbers: !is_config,
+            non_finite_float_policy: if self == Self::ConfigPart {
+                NonFiniteFloatPolicy::PassThrough
+            } else {
+                NonFiniteFloatPolicy::Reject
+            },
             duplicate_keys: match self {
-                Self::Config | Self::Manifest => DuplicateKeyPolicy::Error,
+                Self::Config | Self::ConfigPart | Self::Manifest => DuplicateKeyPolicy::Error,
                 Self::Request => DuplicateKeyPolicy::PassThrough,
             },
-            with_snippet: self == Self::Config,
+            with_snippet: is_config,
         }
     }
 }
