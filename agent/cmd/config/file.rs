@@ -6,6 +6,7 @@ use pintle_agent::config::NodeSettings;
 use pintle_control_plane::config::ClusterSpec;
 use pintle_yaml::Dialect;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::images::ImagesFile;
 use super::machine::MachineFile;
@@ -78,8 +79,11 @@ impl ConfigFile {
         if file.server == ServerFile::default() && file.cluster == ClusterSpec::default() {
             return Ok(file);
         }
+        let is_set = |value: &Value| {
+            !value.is_null() && value.as_array().is_none_or(|list| !list.is_empty())
+        };
         let mut given = file.keys().into_iter();
-        let key = given.find(|(key, value)| value.is_some() && keys::OF_SERVERS.contains(&key.0));
+        let key = given.find(|(key, value)| is_set(value) && keys::OF_SERVERS.contains(&key.0));
         Err(ConfigError::ServerOnly {
             path: path.to_owned(),
             // The key `dns` also holds a node's upstreams.
@@ -204,6 +208,7 @@ mod tests {
             ("tlsSans: []\nloadBalancerRanges: []\nbind: ~", None),
             ("bind: ~\nraftPort: 2381", Some("raftPort")),
             ("wireGuard: false", Some("wireGuard")),
+            ("tlsSans: []\nwireGuard: true", Some("wireGuard")),
             (
                 "dns: {hosts: [{ip: 192.0.2.1, hostnames: [a.test]}]}",
                 Some("a rule in dns"),

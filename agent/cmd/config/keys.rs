@@ -9,8 +9,9 @@ use std::sync::LazyLock;
 
 use pintle_agent::config::NodeSettings;
 use pintle_control_plane::config::ClusterSpec;
-use serde::de::{self, DeserializeOwned, IgnoredAny, Visitor};
+use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 
 use super::images::ImagesFile;
 use super::machine::MachineFile;
@@ -33,8 +34,8 @@ pub(super) static ALL: LazyLock<Vec<&str>> = LazyLock::new(|| {
     parts.concat()
 });
 
-/// The keys of a file, each with `None` if its value is null.
-pub(super) type Given = BTreeMap<Key, Option<IgnoredAny>>;
+/// The keys of a file, with their values as read without a type.
+pub(super) type Given = BTreeMap<Key, Value>;
 
 /// One of [`ALL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
