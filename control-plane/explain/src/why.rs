@@ -95,6 +95,11 @@ pub use self::verdicts::{Judgment, verdicts};
 
 /// Explains the state of an object at the time `now`. Fails only if that object cannot be read.
 pub async fn why(api: &dyn Api, target: &Target, now: Timestamp) -> Result<Answer, ApiError> {
+    let mut target = target.clone();
+    // A HorizontalPodAutoscaler is also served as v1, which has another type and no conditions.
+    if target.resource.group == "autoscaling" {
+        target.resource.version = "v2".into();
+    }
     let object = api.object(&target.path()).await?;
     let document = Document::new(&target.resource, object);
     let mut inquiry = Inquiry::new(api, now).inspecting();

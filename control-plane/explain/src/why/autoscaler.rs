@@ -12,7 +12,6 @@ use super::{Cause, Code, Link, referent};
 
 pub(super) async fn causes(inquiry: &mut Inquiry<'_>, document: &Document) -> Vec<Cause> {
     const FIELD: &str = "spec.scaleTargetRef";
-    // An object of autoscaling/v1 has the same target, and no conditions.
     let Some(autoscaler) = inquiry.decode::<HorizontalPodAutoscaler>(&document.object) else {
         return Vec::new();
     };
@@ -71,7 +70,7 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, document: &Document) -> Ve
     } else if active.is_some_and(ConditionFields::is_false) {
         // Pods that do not run have no metrics.
         inquiry.follow(&*target).await
-    } else if autoscaler.condition("AbleToScale").is_none() && document.resource.version != "v1" {
+    } else if autoscaler.condition("AbleToScale").is_none() {
         vec![Cause::progressing(
             Code::Condition,
             "its controller has not reported on it yet",

@@ -2,9 +2,10 @@
 
 use futures_util::FutureExt as _;
 use pintle_rest::fake::Fake;
+use pintle_rest::{Resource, Target};
 
 use super::{NOW, POD, Pod, ask, cluster, healthy, owner};
-use crate::why::{NotChecked, Verdict, survey, verdicts};
+use crate::why::{Code, NotChecked, Verdict, survey, verdicts, why};
 
 const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: web},
     spec: {clusterIP: None, selector: {app: web}}}";
@@ -124,4 +125,21 @@ fn a_custom_resource_may_have_a_status_of_any_shape() {
         );
         healthy(&cluster(&[&object]), "widget/a", &[]);
     }
+}
+
+#[test]
+fn an_autoscaler_that_is_named_as_v1_is_read_as_v2() {
+    let kind = "HorizontalPodAutoscaler";
+    let fake = cluster(&[&format!(
+        "{{apiVersion: autoscaling/v2, kind: {kind}, metadata: {{name: a}},
+        spec: {{scaleTargetRef: {{kind: Deployment, name: a}}}}}}"
+    )]);
+    let target = Target {
+        resource: Resource::new("autoscaling", "v1", "horizontalpodautoscalers", kind, true),
+        namespace: "default".to_owned(),
+        name: "a".to_owned(),
+    };
+    let answer = why(&fake, &target, NOW.parse().unwrap()).now_or_never();
+    let answer = answer.unwrap().unwrap();
+    assert_eq!(answer.causes[0].code, Code::ReferenceMissing, "{answer}");
 }
