@@ -27,6 +27,7 @@ use tokio::time::{sleep, timeout};
 use crate::framework::{BoxFuture, Plugin, PluginState, PreBind, Rejection};
 use crate::pod::PodInfo;
 use cache::Cache;
+pub(crate) use extended::extended_resources;
 use ledger::{Write, WriteError};
 
 mod amounts;

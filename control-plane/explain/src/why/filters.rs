@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Taint};
+use k8s_openapi::api::resource::v1::DeviceClass;
 use pintle_kube_types::Quantity;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::storage::is_reachable_from;
@@ -25,6 +26,25 @@ use super::{Cause, Code};
 pub(super) struct Snapshots {
     of_nodes: Option<Snapshot>,
     with_pods: Option<Snapshot>,
+}
+
+/// A [`snapshot`] for a pod. The scheduler does not count an extended resource that a DeviceClass serves.
+async fn snapshot_for<'a>(
+    inquiry: &'a mut Inquiry<'_>,
+    pod: &PodView,
+    wanted: Scope,
+) -> Option<&'a mut Snapshot> {
+    let requests = pintle_scheduler::requests(pod);
+    let classes = if requests.keys().any(|name| name.contains('/')) {
+        inquiry.all::<DeviceClass>("", Need::Detail).await
+    } else {
+        None
+    };
+    let loaded = snapshot(inquiry, wanted).await?;
+    if let Some(classes) = classes {
+        loaded.set_device_classes(classes);
+    }
+    Some(loaded)
 }
 
 /// A snapshot that has as much of the `wanted` scope as can be read; `None` if the nodes cannot.
@@ -81,7 +101,7 @@ pub(super) async fn fits_in_place_of(
 ) -> Option<bool> {
     let view = view(inquiry, pod)?;
     let uids: Vec<&str> = others.iter().map(Pod::uid).collect();
-    snapshot(inquiry, Scope::Namespaces)
+    snapshot_for(inquiry, &view, Scope::Namespaces)
         .await?
         .fits_in_place_of(&view, &uids)
 }
@@ -274,7 +294,7 @@ pub(super) async fn explain(
         let scopes = reasons
             .iter()
             .filter_map(|(_, reason)| Scope::of_reason(reason));
-        snapshot(inquiry, scopes.max().unwrap_or(Scope::Nodes)).await
+        snapshot_for(inquiry, &view, scopes.max().unwrap_or(Scope::Nodes)).await
     };
     let Some(snapshot) = snapshot else {
         if reason::NO_STORAGE.is_in(brief) {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Node};
 use k8s_openapi::api::resource::v1::{
     DeviceClaim, DeviceClass, DeviceRequest, ExactDeviceRequest, ResourceClaim, ResourceClaimSpec,
@@ -35,6 +35,15 @@ pub(super) fn classes(all: &HashMap<String, Arc<DeviceClass>>) -> HashMap<String
         resources.map(move |resource| (resource, name.clone()))
     });
     names.collect()
+}
+
+/// The extended resources that have one of these classes.
+pub(crate) fn extended_resources(all: Vec<DeviceClass>) -> HashSet<String> {
+    let by_name: HashMap<String, Arc<DeviceClass>> = all
+        .into_iter()
+        .map(|class| (class.name().to_owned(), Arc::new(class)))
+        .collect();
+    classes(&by_name).into_keys().collect()
 }
 
 /// The name of the pod's claim, if it could have one. Another scheduler may have named that of a bound pod.

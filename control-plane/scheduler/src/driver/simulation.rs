@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, Pod};
+use k8s_openapi::api::resource::v1::DeviceClass;
 use pintle_client::{Client, PodView, object_key};
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::placement::Simulation;
@@ -15,6 +16,7 @@ use self::rejection::{Rejection, Scope};
 use super::inputs::Inputs;
 use crate::cluster::{Cluster, NodeId};
 use crate::core::{self, Prepared};
+use crate::devices::extended_resources;
 use crate::framework::{BoxFuture, Framework, Input, Plugin as _};
 use crate::plugins::{Unfit, node_rules};
 use crate::pod::PodInfo;
@@ -100,6 +102,15 @@ impl Snapshot {
         Self {
             cluster: framework.cluster,
             scope,
+        }
+    }
+
+    /// Leaves the extended resources of these classes to device claims, on the nodes that do not provide them.
+    pub fn set_device_classes(&mut self, classes: Vec<DeviceClass>) {
+        let claimed = extended_resources(classes);
+        if claimed != self.cluster.claimed {
+            self.cluster.claimed = claimed;
+            self.cluster.trim();
         }
     }
 

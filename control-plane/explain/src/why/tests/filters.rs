@@ -74,3 +74,20 @@ fn a_pod_that_cannot_be_decoded_is_reported_and_no_usage_is_claimed() {
     );
     assert!(!text.contains("passing these filters"), "{text}");
 }
+
+#[test]
+fn an_extended_resource_with_a_device_class_is_not_blamed() {
+    let message = "0/1 nodes are available: 1 node(s) didn't match pod affinity rules.";
+    let class = "{apiVersion: resource.k8s.io/v1, kind: DeviceClass, metadata: {name: gpu},
+        spec: {extendedResourceName: example.com/gpu}}";
+    let pod = Pod {
+        spec: "affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution:
+            [{topologyKey: disk, labelSelector: {matchLabels: {app: absent}}}]}},",
+        container: "resources: {requests: {example.com/gpu: '1'}},",
+        ..POD
+    };
+    let fake = cluster(&[class, &pod.unschedulable("p", message)]);
+    let expected = "pod affinity rules: n1 (topologyKey disk)";
+    let text = problem(&fake, "pod/p", &[Code::Unschedulable], &[expected]);
+    assert!(!text.contains("insufficient"), "{text}");
+}
