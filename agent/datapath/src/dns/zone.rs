@@ -12,7 +12,6 @@ use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::Endpoint;
 use pintle_kube_types::access::prelude::*;
 use pintle_progress::{Hint, Reachability};
 use pintle_util::sort::CollectTree as _;
