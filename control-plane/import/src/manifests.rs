@@ -336,7 +336,7 @@ mod tests {
         assert_eq!(values, [serde_json::json!({"a": [[420, false]]})]);
         assert_eq!(
             yaml("a: 1\na: 2").unwrap_err(),
-            "invalid YAML at line 2, column 1"
+            "invalid YAML at line 2, column 1: duplicate mapping key"
         );
         let deep = yaml(&"- ".repeat(200)).unwrap_err();
         assert_eq!(

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use serde_saphyr::{MessageFormatter, UserMessageFormatter};
+use serde_saphyr::granit_parser::ErrorKind;
+use serde_saphyr::{ExternalMessageSource, MessageFormatter, UserMessageFormatter};
 
 use crate::limits::Exceeded;
 
@@ -31,15 +32,16 @@ impl Error {
         Self(Box::new(Cause::Limit(exceeded)))
     }
 
-    /// The error for a text that may hold secrets. It leaves out the parser's message, which can quote a value.
+    /// The error for a text that may hold secrets. It gives only a cause that quotes nothing of the text.
     pub fn redacted(&self) -> String {
         let Cause::Parser(error) = &*self.0 else {
             return self.to_string();
         };
-        match error.location() {
-            Some(at) => format!("invalid YAML at line {}, column {}", at.line(), at.column()),
-            None => "invalid YAML".to_owned(),
-        }
+        let place = error
+            .location()
+            .map_or_default(|at| format!(" at line {}, column {}", at.line(), at.column()));
+        let cause = cause_without_quotes(error).map_or_default(|cause| format!(": {cause}"));
+        format!("invalid YAML{place}{cause}")
     }
 
     /// The message, followed by the lines around the error if the dialect was [`Config`](crate::Dialect::Config).
@@ -54,6 +56,21 @@ impl Error {
             Some((_heading, excerpt)) => format!("{message}\n{excerpt}"),
             None => message,
         }
+    }
+}
+
+/// The cause of an error of syntax. The other messages can quote a key or a value.
+fn cause_without_quotes(error: &serde_saphyr::Error) -> Option<&str> {
+    match error.without_snippet() {
+        serde_saphyr::Error::DuplicateMappingKey { .. } => Some("duplicate mapping key"),
+        serde_saphyr::Error::ExternalMessage { source, msg, .. } => match &**source {
+            ExternalMessageSource::Parser(scan) => match scan.kind() {
+                ErrorKind::UnexpectedCharacter { .. } => Some("unexpected character"),
+                _ => Some(msg),
+            },
+            _ => None,
+        },
+        _ => None,
     }
 }
 

@@ -183,6 +183,22 @@ fn an_error_has_its_position_and_quotes_other_lines_only_on_request() {
 }
 
 #[test]
+fn a_redacted_error_of_syntax_has_its_cause_but_no_text() {
+    for (text, cause) in [
+        ("hunter2: 1\nhunter2: 2", ": duplicate mapping key"),
+        ("a: @hunter2", ": unexpected character"),
+        ("a: [hunter2", ": unclosed bracket '['"),
+    ] {
+        let error = manifests(text).unwrap_err().redacted();
+        assert!(error.ends_with(cause), "{error}");
+        assert!(
+            !error.contains("hunter2") && !error.contains('@'),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn a_stream_is_read_without_its_empty_documents() {
     let text = "---\n# none\n---\nname: 1\n...\n---\nnull\n---\nport: 2\n";
     let read: Vec<Settings> = documents(text, Dialect::Config).unwrap();
