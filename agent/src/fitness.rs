@@ -18,7 +18,10 @@ pub use pintle_kube_types::node_session::IMAGE_PORT;
 
 /// The line for an error that would end a start. Its message names the remedy.
 fn refusal(name: &str, error: &preflight::PreflightError) -> Check {
-    let hint = "see the host requirements in docs/install.md";
+    let hint = match error {
+        preflight::PreflightError::NeedsReboot(_) => "see docs/upgrade.md#nodes-that-need-a-reboot",
+        _ => "see the host requirements in docs/install.md",
+    };
     check("node", name, Health::Failed, chain(error), hint)
 }
 
