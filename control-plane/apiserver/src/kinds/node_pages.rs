@@ -145,7 +145,7 @@ impl<T: NodePage> NodePages<T> {
                 }
             }
             Ok(Err(status)) if status.code == 404 => {
-                Err(format!("the node's agent is too old to serve {}", T::PATH))
+                Err(format!("the node does not serve {}", T::PATH))
             }
             Ok(Err(status)) => Err(status.message),
             Err(_elapsed) => {

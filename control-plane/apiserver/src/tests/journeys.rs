@@ -300,7 +300,7 @@ async fn a_nodes_times_are_on_the_servers_clock_or_unknown() {
     assert_eq!(node["phases"][0]["failures"], 1);
     for (node, why) in [
         ("journey-silent", "no response within 2s"),
-        ("journey-old", "too old to serve /journey"),
+        ("journey-old", "the node does not serve /journey"),
         ("untyped", "no media type"),
         ("lost", "has no session"),
     ] {
