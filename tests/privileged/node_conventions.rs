@@ -98,7 +98,7 @@ fn check_volumes(propagation: &str) {
     let read = format!("exec backup -- cat /{}/file", paths.join("/file /"));
     assert_eq!(node.kubectl(&read), "app".repeat(7));
 
-    // Pods of earlier releases have no such mounts. Adoption adds only the missing ones.
+    // Adoption adds the mounts that are missing, and no others.
     let kubelet = node.path("data/kubelet");
     let mounts = || {
         let table = pintle_util::mountinfo::read().unwrap();

@@ -44,7 +44,7 @@ impl VolumeManager {
                     rustix::mount::mount_bind(&source, &alias).map_err(failed("bind-mount it"))
                 });
                 if let Err(error) = bound {
-                    self.report_alias(pod, &volume.name, &error);
+                    self.report_alias(Some(pod), &volume.name, &error);
                 }
             }
         }
@@ -56,7 +56,12 @@ impl VolumeManager {
     }
 
     /// Creates the alias of a published volume, if it needs one. Idempotent.
-    pub(super) async fn alias(&self, volume: &Volume, publication: &Publication, pod: &Pod) {
+    pub(super) async fn alias(
+        &self,
+        volume: &Volume,
+        publication: &Publication,
+        pod: Option<&Pod>,
+    ) {
         let Some(alias) = of_publication(&self.0.config, volume, publication) else {
             return;
         };
@@ -102,10 +107,12 @@ impl VolumeManager {
         })
     }
 
-    fn report_alias(&self, pod: &Pod, volume: &str, error: &PluginError) {
+    fn report_alias(&self, pod: Option<&Pod>, volume: &str, error: &PluginError) {
         let message = format!("volume {volume:?} is missing from the kubelet directory: {error}");
         tracing::warn!("{message}");
-        self.warn(pod, "VolumeNotInKubeletDirectory", message);
+        if let Some(pod) = pod {
+            self.warn(pod, "VolumeNotInKubeletDirectory", message);
+        }
     }
 }
 

@@ -62,6 +62,7 @@ impl Task {
 
     /// Runs until nothing is left of the volume.
     pub(super) async fn run(mut self, wake: Arc<Notify>) {
+        Box::pin(self.alias_adopted()).await;
         while let Some(next) = self.next() {
             match next {
                 Next::Step(step) => Box::pin(self.step(&step)).await,
@@ -75,6 +76,22 @@ impl Task {
                 }
                 Next::Finished => return,
             }
+        }
+    }
+
+    /// An alias may have failed before the restart, or have been unmounted since.
+    async fn alias_adopted(&self) {
+        let adopted = self.with(|it| {
+            (
+                it.volume.clone(),
+                it.published().cloned().collect::<Vec<_>>(),
+            )
+        });
+        let Some((volume, publications)) = adopted else {
+            return;
+        };
+        for publication in &publications {
+            self.manager.alias(&volume, publication, None).await;
         }
     }
 
@@ -258,7 +275,9 @@ impl Task {
             })
             .await?;
         }
-        self.manager.alias(&step.volume, publication, pod).await;
+        self.manager
+            .alias(&step.volume, publication, Some(pod))
+            .await;
         Ok(Success {
             is_mount_point: is_managed && bind::is_mounted(path)?,
             republish_after: published.republish_after,
