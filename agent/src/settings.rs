@@ -70,7 +70,9 @@ enum PodNetwork {
 fn map_memory<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let text = Option::<String>::deserialize(deserializer)?;
     let bytes = text.as_deref().map(pintle_datapath::service::parse_memory);
-    bytes.transpose().map_err(D::Error::custom)
+    bytes
+        .transpose()
+        .map_err(|error| D::Error::custom(format!("dataPathMemory: {error}")))
 }
 
 impl NodeSettings {
