@@ -13,7 +13,12 @@ use crate::limits::{
 };
 use crate::{Dialect, Error, Spanned, document, documents, from_str, to_string};
 
-const DIALECTS: [Dialect; 3] = [Dialect::Config, Dialect::Manifest, Dialect::Request];
+const DIALECTS: [Dialect; 4] = [
+    Dialect::Config,
+    Dialect::ConfigPart,
+    Dialect::Manifest,
+    Dialect::Request,
+];
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -72,7 +77,7 @@ fn the_dialects_differ_in_octal_numbers_and_repeated_keys() {
     let text = "[0644, 0o17, 0x1f, 1_000, 1.0, no, On, ~, '', 1.2.3]";
     for dialect in DIALECTS {
         let mode = match dialect {
-            Dialect::Config => json!(644.0),
+            Dialect::Config | Dialect::ConfigPart => json!(644.0),
             Dialect::Manifest | Dialect::Request => json!(420),
         };
         let expected = json!([mode, 15, 31, 1000, 1.0, false, true, null, "", "1.2.3"]);
@@ -81,7 +86,7 @@ fn the_dialects_differ_in_octal_numbers_and_repeated_keys() {
         let repeated = document::<Value>("a: 1\na: 2", dialect).map_err(|error| error.to_string());
         let expected = match dialect {
             Dialect::Request => Ok(json!({"a": 2})),
-            Dialect::Config | Dialect::Manifest => {
+            Dialect::Config | Dialect::ConfigPart | Dialect::Manifest => {
                 Err("duplicate mapping key `a` is not allowed here at line 2, column 1".to_owned())
             }
         };
@@ -189,7 +194,7 @@ fn a_redacted_error_of_syntax_has_its_cause_but_no_text() {
         ("a: @hunter2", ": unexpected character"),
         ("a: [hunter2", ": unclosed bracket '['"),
     ] {
-        let error = manifests(text).unwrap_err().redacted();
+        let error = crate::manifests(text).unwrap_err().redacted();
         assert!(error.ends_with(cause), "{error}");
         assert!(
             !error.contains("hunter2") && !error.contains('@'),
