@@ -295,7 +295,7 @@ lines:
     control-plane/controllers: 39688.0
     control-plane/datastore: 5397.0
     control-plane/etcd: 5106.0
-    control-plane/explain: 22582.0
+    control-plane/explain: 23773.0
     control-plane/fuzz: 25.0
     control-plane/import: 13525.0
     control-plane/pki: 2495.0
@@ -331,3 +331,5 @@ lines:
     tests/privileged: 12506.0
     tests/wait: 109.0
     xtask: 44569.0
+  reasons:
+    control-plane/explain: "from 22582 to 23773 lines: why and journey read built-in kinds through their types, and report what does not decode"
