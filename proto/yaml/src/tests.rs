@@ -144,9 +144,10 @@ fn values_and_errors_are_those_of_the_parser_itself() {
         "- a",
     ] {
         for dialect in DIALECTS {
+            let is_config = matches!(dialect, Dialect::Config | Dialect::ConfigPart);
             let options = serde_saphyr::options! {
-                legacy_octal_numbers: dialect != Dialect::Config,
-                with_snippet: dialect == Dialect::Config,
+                legacy_octal_numbers: !is_config,
+                with_snippet: is_config,
                 duplicate_keys: if dialect == Dialect::Request {
                     serde_saphyr::DuplicateKeyPolicy::PassThrough
                 } else {
