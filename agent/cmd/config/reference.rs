@@ -24,7 +24,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
         ("excludeInterfaces", "none", "[interfaces](networking.md#host-interfaces) that serve no NodePorts, host ports or external addresses"),
         ("closeInterfaces", "none", "interfaces on which only nodes reach ClusterIPs, pod addresses and VXLAN"),
         ("hostFirewall", "`auto`", "new connections of external clients [pass the host's netfilter rules](networking.md#filter-external-clients) while it has any; `enforce`: always, and without an accept rule; `bypass`: never"),
-        ("masquerade", "`netfilter`", "`ebpf`: pods' outbound TCP [bypasses netfilter](egress.md#masquerade-in-ebpf)"),
+        ("masquerade", "`netfilter`", "`ebpf`: pods' outbound TCP [bypasses netfilter](networking.md#masquerade)"),
         ("xdp", "`auto`", "`on` attaches [XDP](networking.md#xdp), which may reset the link; `off` detaches it"),
         ("kubeletPort", "the cluster's `defaultKubeletPort`", "the node's [HTTPS port](runtime.md#the-nodes-https-port) for scrapers; `0` is off"),
         ("proxyHealthPort", "`0`: off", "serves kube-proxy's `/healthz` and `/livez` to external load balancers, usually on 10256"),
@@ -120,7 +120,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
     ("Authentication", &[
         ("podSecurity.defaults", "none", "[Pod Security](admission.md#pod-security) levels of namespaces without labels"),
         ("podSecurity.exemptions.usernames podSecurity.exemptions.runtimeClasses podSecurity.exemptions.namespaces", "none", "requests that Pod Security does not check"),
-        ("clusterName", "`pintle-` and eight digits of the cluster's ID; `pintle` for a cluster from before 0.7.0", "the [name in kubeconfigs](security.md#the-clusters-name)"),
+        ("clusterName", "`pintle-` and eight digits of the cluster's ID", "the [name in kubeconfigs](security.md#the-clusters-name)"),
         ("serviceAccountIssuer", "`https://kubernetes.default.svc.` and the cluster domain", "the [issuer of new service account tokens](security.md#the-token-issuer)"),
         ("anonymousAuth", "`false`", "RBAC decides on [requests without credentials](security.md#anonymous-requests), which otherwise get 401"),
     ]),

@@ -63,15 +63,15 @@ fn every_format_has_samples_and_a_test() {
 }
 
 #[test]
-fn the_manual_lists_every_format() {
+fn the_readme_lists_every_format() {
     let mut table = String::from("|---|---|---|---|\n");
     for it in ALL {
         let (name, version, place, marker) = (it.name, it.version, it.place, it.marker);
         writeln!(table, "| `{name}` | {version} | {place} | {marker} |").unwrap();
     }
-    let page = fs::read_to_string(workspace().join("docs/formats.md")).unwrap();
+    let page = fs::read_to_string(workspace().join("tests/formats/README.md")).unwrap();
     let is_listed = page.contains(&format!("{table}\n"));
-    assert!(is_listed, "docs/formats.md needs this table:\n{table}");
+    assert!(is_listed, "README.md needs this table:\n{table}");
 }
 
 #[test]
