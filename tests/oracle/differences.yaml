@@ -108,7 +108,7 @@
   facts: [status.conditions, status.conditions.NetworkUnavailable.*, "*.ResourceLimitsUnavailable*"]
   stock: [(absent), MemoryPressure DiskPressure PIDPressure Ready]
 
-# Released behaviour that serves users; see docs/compatibility.md.
+# Released behaviour that serves users; see agent/kubelet.md.
 - reason: Containers get RuntimeDefault unless they ask for another profile.
   facts: ["*.process.Seccomp"]
   pintle: ["2"]
