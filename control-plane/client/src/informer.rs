@@ -119,6 +119,11 @@ impl<K: Cacheable> Informer<K> {
         all_typed(&mut state.objects.values())
     }
 
+    /// The number of objects.
+    pub fn count(&self) -> usize {
+        self.inner.state.read().objects.len()
+    }
+
     /// Every object of a namespace, in the order of names.
     pub fn list_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
         all_typed(&mut self.inner.state.read().in_namespace(namespace))
@@ -145,6 +150,20 @@ impl<K: Cacheable> Informer<K> {
     /// Every object with `value` in an index, in the order of keys.
     pub fn by_index(&self, name: &str, value: &str) -> Vec<Arc<K>> {
         all_typed(&mut self.inner.state.read().by_index(name, value))
+    }
+
+    /// Whether an object with `value` in an index passes `test`, which must not use the informer. It stops at the first.
+    pub fn any_by_index(&self, name: &str, value: &str, test: impl Fn(&K) -> bool) -> bool {
+        let state = self.inner.state.read();
+        state.by_index(name, value).any(|object| {
+            pintle_metrics::server::count_listed(1);
+            test(&typed::<K>(object.clone()))
+        })
+    }
+
+    /// As [`any_by_index`](Self::any_by_index), among the objects whose controlling owner has this uid.
+    pub fn any_by_owner(&self, uid: &str, test: impl Fn(&K) -> bool) -> bool {
+        self.any_by_index(OWNER_INDEX, uid, test)
     }
 
     /// A queue of changes, which begins with every present object as `Added`.

@@ -239,6 +239,11 @@ impl QueueMetrics {
         self.wait.observe(waited.as_secs_f64());
     }
 
+    /// The number of keys that were added so far.
+    pub fn adds(&self) -> u64 {
+        self.adds.get()
+    }
+
     /// The number of waiting keys.
     pub fn depth(&self) -> i64 {
         self.depth.get()

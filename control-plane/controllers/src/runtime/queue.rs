@@ -24,6 +24,10 @@ const SPIN: Backoff = Backoff::from_millis(1, 1000);
 const PAUSE_PER_RETRY: Duration = Duration::from_millis(20);
 /// About ten times what a sync spends on each object that it reads.
 const PAUSE_PER_OBJECT: Duration = Duration::from_micros(20);
+/// About ten times what a sync of a small object takes. See [`WorkQueue::add_batch`].
+const PAUSE_PER_KEY: Duration = Duration::from_millis(1);
+/// Fewer keys are not worth a delay.
+const MIN_BATCH: usize = 32;
 /// The resolution of timers.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -187,6 +191,20 @@ impl<K: Clone + Eq + Hash + Send + 'static> WorkQueue<K> {
         if self.state.lock().schedule(key, Instant::now() + delay) {
             // A sleeping worker must learn that there is now an earlier deadline.
             self.notify.notify_one();
+        }
+    }
+
+    /// Adds keys that one change concerns, after a delay in proportion to their number. A burst of such changes then
+    /// shares one sync of each key.
+    pub(crate) fn add_batch(&self, keys: Vec<K>) {
+        let is_small = keys.len() < MIN_BATCH;
+        let pause = PAUSE_PER_KEY * u32::try_from(keys.len()).unwrap_or(u32::MAX);
+        for key in keys {
+            if is_small {
+                self.add(key);
+            } else {
+                self.add_after(key, pause.min(MAX_PAUSE));
+            }
         }
     }
 
