@@ -1,5 +1,6 @@
 //! Controllers that say where a Service's traffic may go.
 
+mod announcers;
 mod balancing;
 pub(crate) mod bgp;
 mod contested;

@@ -12,7 +12,6 @@ use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use crate::ANNOUNCED_BY;
-use crate::access::prelude::*;
 use crate::cidr::IpNet;
 
 /// Annotation of a Node: its [`Report`], as `IP/PREFIX` and `IP=TERM` separated by commas.
@@ -72,6 +71,17 @@ impl Report {
     }
 }
 
+/// A node that takes part in elections.
+#[derive(Clone, Copy, Debug)]
+pub struct Participant<'a> {
+    /// The node's name.
+    pub name: &'a str,
+    /// Whether the node is Ready.
+    pub is_ready: bool,
+    /// What it has published.
+    pub report: &'a Report,
+}
+
 /// How the addresses of a Service are announced. The default means that they are not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcer {
@@ -94,19 +104,14 @@ impl Announcer {
     }
 
     /// `assigned` is the controller's own choice for these addresses.
-    pub fn choose<'a>(
+    pub fn choose(
         addresses: &[IpAddr],
         assigned: Option<String>,
-        nodes: impl Iterator<Item = &'a Node>,
+        nodes: &[Participant<'_>],
     ) -> Self {
-        let reports: Vec<_> = nodes
-            .filter_map(|node| Some((node, Report::of(node)?)))
-            .collect();
-        let takes_part = assigned.is_none()
-            || reports
-                .iter()
-                .any(|(node, _)| node.metadata.name == assigned);
-        let links = reports.iter().flat_map(|(_, report)| &report.links);
+        let takes_part = (assigned.as_deref())
+            .is_none_or(|assigned| nodes.iter().any(|node| node.name == assigned));
+        let links = nodes.iter().flat_map(|node| &node.report.links);
         let mut elected = addresses.to_vec();
         elected.retain(|address| takes_part && links.clone().any(|link| link.contains(address)));
         let Some(first) = elected.first() else {
@@ -116,11 +121,9 @@ impl Announcer {
             };
         };
         // A node that has failed cannot withdraw its report.
-        let ready = reports.iter().filter(|(node, _)| node.is_ready());
-        let holders = ready.filter_map(|(node, report)| {
-            Some((report.held.get(first)?, node.metadata.name.clone()?))
-        });
-        let node = holders.max().map(|(_, name)| name);
+        let ready = nodes.iter().filter(|node| node.is_ready);
+        let holders = ready.filter_map(|node| Some((node.report.held.get(first)?, node.name)));
+        let node = holders.max().map(|(_, name)| name.to_owned());
         Self { node, elected }
     }
 
@@ -136,6 +139,7 @@ impl Announcer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::access::prelude::*;
 
     fn node(name: &str, ready: &str, report: Option<&str>) -> Node {
         let annotations = report.map(|it| json!({ANNOUNCES: it}));
@@ -155,6 +159,15 @@ mod tests {
             node("routed", "True", Some("198.51.100.1/24")),
             node("old", "True", None),
         ];
+        let reports = nodes.each_ref().map(Report::of);
+        let participants = nodes.iter().zip(&reports).filter_map(|(node, report)| {
+            Some(Participant {
+                name: node.name(),
+                is_ready: node.is_ready(),
+                report: report.as_ref()?,
+            })
+        });
+        let participants: Vec<_> = participants.collect();
         for (addresses, assigned, holder, elected) in [
             (
                 "192.0.2.9",
@@ -174,7 +187,7 @@ mod tests {
         ] {
             let addresses: Vec<IpAddr> =
                 addresses.split(' ').map(|it| it.parse().unwrap()).collect();
-            let chosen = Announcer::choose(&addresses, Some(assigned.to_owned()), nodes.iter());
+            let chosen = Announcer::choose(&addresses, Some(assigned.to_owned()), &participants);
             assert_eq!(
                 chosen.annotations(),
                 json!({ANNOUNCED_BY: holder, ELECTED: elected})

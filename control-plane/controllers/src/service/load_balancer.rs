@@ -10,7 +10,7 @@
 //! conditional on the revision that it was decided on, so a stale cache neither changes nor doubles an address.
 
 use std::collections::BTreeSet;
-use std::hash::{DefaultHasher, Hash, Hasher};
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, ListParams, Patch, object_key};
 use pintle_kube_types::ANNOUNCED_BY;
 use pintle_kube_types::access::prelude::*;
-use pintle_kube_types::announce::{Announcer, EXCLUDED, Report, TRUSTED};
+use pintle_kube_types::announce::{Announcer, Report};
 use pintle_kube_types::cidr::IpNet;
 use pintle_kube_types::external::{Claims, Places};
 use pintle_kube_types::load_balancer::{self, Applicant, PROXY, Pool, Port, UNLISTED};
@@ -29,6 +29,7 @@ use pintle_kube_types::selector::Labels;
 use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::json;
 
+use super::announcers::Announcers;
 use super::endpointslice::SERVICE_NAME;
 use super::membership::HEADLESS_LABEL;
 use super::pool::{AddressPool, Demand, NodeHost, Refused};
@@ -40,6 +41,8 @@ use crate::runtime::queue::WorkQueue;
 
 /// Index of the Services of type LoadBalancer, under their namespace and under the empty value.
 const BALANCERS: &str = "load-balanced";
+/// Index of Services by the node that announces them.
+const ANNOUNCER: &str = "announcer";
 /// Index of Services by their NodePorts.
 const NODE_PORTS: &str = "node-port";
 /// The EndpointSlices from which nodes take backends, by the key of their Service.
@@ -69,8 +72,11 @@ pub(crate) struct LoadBalancers {
     /// `loadBalancerClasses`.
     classes: Mutex<Vec<String>>,
     pool: Mutex<AddressPool>,
-    /// The Services whose last allocation had a warning.
+    announcers: Mutex<Announcers>,
+    /// The Services whose last allocation had a warning that another Service's or a node's change can end.
     unsatisfied: Mutex<BTreeSet<String>>,
+    /// The Services that depend on all nodes: those at the nodes' addresses, and those without a stable announcer.
+    node_dependents: Mutex<BTreeSet<String>>,
     queue: WorkQueue,
     recorder: EventRecorder,
 }
@@ -86,7 +92,9 @@ impl LoadBalancers {
             namespaces: client.informer(),
             classes: Mutex::default(),
             pool: Mutex::default(),
+            announcers: Mutex::default(),
             unsatisfied: Mutex::default(),
+            node_dependents: Mutex::default(),
             queue: WorkQueue::new(),
             recorder: host.recorder(NAME, NAME),
             client,
@@ -97,6 +105,9 @@ impl LoadBalancers {
                 .filter(|_| is_balancer(service))
                 .map(str::to_owned)
                 .collect()
+        });
+        this.services.add_index(ANNOUNCER, |service| {
+            Vec::from_iter(service.annotation(ANNOUNCED_BY).map(str::to_owned))
         });
         this.services.add_index(NODE_PORTS, |service| {
             let ports = node_ports(service);
@@ -128,15 +139,8 @@ impl LoadBalancers {
             });
         }
         host.route(&this.nodes, &this, |this, event| {
-            let (old, new) = objects::sides(event);
-            if let Some(node) = new.or(old) {
+            if let Some(node) = objects::latest(event) {
                 this.observe_node(node.name());
-            }
-            if old.is_some_and(is_eligible) != new.is_some_and(is_eligible)
-                || old.is_some_and(is_trusted) != new.is_some_and(is_trusted)
-                || old.and_then(Report::text) != new.and_then(Report::text)
-            {
-                this.look_at_all();
             }
         });
         host.route(&this.namespaces, &this, |this, event| {
@@ -255,15 +259,40 @@ impl LoadBalancers {
         }
     }
 
+    /// Records a node as it is now, and queues the Services that its change concerns.
     fn observe_node(&self, name: &str) {
         let mut pool = self.pool.lock();
-        let before = (pool.nodes.remove(name), pool.hosts.remove(name));
-        if let Some(node) = self.nodes.get(name) {
+        let node = self.nodes.get(name);
+        let impact = self.announcers.lock().observe(name, node.as_deref());
+        let (old_subnets, old_host) = (pool.nodes.remove(name), pool.hosts.remove(name));
+        if let Some(node) = node {
             pool.nodes.insert(name.to_owned(), subnets(&node));
             pool.hosts.insert(name.to_owned(), NodeHost::of(&node));
         }
-        if (before.0.as_ref(), before.1.as_ref()) != (pool.nodes.get(name), pool.hosts.get(name)) {
+        let (mut cidrs, new_subnets) = (impact.cidrs, pool.nodes.get(name));
+        let has_moved = old_subnets.as_ref() != new_subnets;
+        if has_moved {
+            // No Service can use these addresses.
+            for subnet in old_subnets.iter().chain(new_subnets).flatten() {
+                cidrs
+                    .extend([subnet.addr(), subnet.network(), subnet.broadcast()].map(IpNet::from));
+            }
+        }
+        for key in cidrs.into_iter().flat_map(|cidr| pool.owners_in(cidr)) {
+            self.queue.add(key.clone());
+        }
+        if impact.is_general {
             self.look_at_all();
+        }
+        if impact.has_new_role {
+            for service in self.services.by_index(ANNOUNCER, name) {
+                self.queue.add(object_key(&service.metadata));
+            }
+        }
+        if impact.has_new_role || has_moved || old_host.as_ref() != pool.hosts.get(name) {
+            let dependents = std::mem::take(&mut *self.node_dependents.lock());
+            self.queue.add_batch(Vec::from_iter(dependents));
+            self.retry_unsatisfied();
         }
     }
 
@@ -278,9 +307,8 @@ impl LoadBalancers {
     }
 
     fn retry_unsatisfied(&self) {
-        for key in std::mem::take(&mut *self.unsatisfied.lock()) {
-            self.queue.add(key);
-        }
+        let keys = std::mem::take(&mut *self.unsatisfied.lock());
+        self.queue.add_batch(Vec::from_iter(keys));
     }
 
     fn commit(&self, key: &str, revision: u64, kept: &[IpAddr]) {
@@ -334,7 +362,10 @@ impl LoadBalancers {
             return None;
         }
         for refusal in refused {
-            self.unsatisfied.lock().insert(key.to_owned());
+            // Only the settings end this one, and it is what each Service has in a cluster without any.
+            if refusal != Refused::Unmanaged {
+                self.unsatisfied.lock().insert(key.to_owned());
+            }
             let reference = objects::reference(service);
             self.recorder
                 .record(reference, "Warning", refusal.reason(), refusal.to_string());
@@ -345,41 +376,6 @@ impl LoadBalancers {
             given,
             ingress,
         })
-    }
-
-    /// The node for addresses that the nodes do not elect: the present one, as long as it is eligible.
-    fn announcer(&self, service: &Service, address: IpAddr) -> Option<String> {
-        let with_endpoints = self.with_endpoints(service);
-        let nodes = self.nodes.list();
-        let mut able: Vec<&str> = nodes
-            .iter()
-            .filter(|node| is_eligible(node))
-            .map(|node| node.name())
-            .filter(|name| {
-                with_endpoints
-                    .as_ref()
-                    .is_none_or(|with| with.contains(*name))
-            })
-            .collect();
-        let has_label = |name: &&str| self.nodes.get(name).is_some_and(|it| is_trusted(&it));
-        if able.iter().any(has_label) {
-            able.retain(has_label);
-        }
-        // Choosing a node without a report ends the election, and any node can withhold its report.
-        let is_silent = |name: &str| {
-            let node = self.nodes.get(name);
-            node.is_none_or(|it| Report::text(&it).is_none())
-        };
-        let is_elected = !Announcer::of(service).elected.is_empty();
-        let before = announced_by(service)
-            .filter(|name| able.contains(name) && !(is_elected && is_silent(name)));
-        let spread = |name: &&str| {
-            let mut hasher = DefaultHasher::new();
-            (address, name).hash(&mut hasher);
-            (is_silent(name), hasher.finish())
-        };
-        let chosen = before.or_else(|| able.iter().copied().min_by_key(spread));
-        chosen.map(str::to_owned)
     }
 
     /// With `externalTrafficPolicy: Local`, the names of the nodes with ready endpoints of the Service.
@@ -447,35 +443,6 @@ fn has_leftovers(service: &Service) -> bool {
         || (!is_balancer(service) && !addresses(service).is_empty())
 }
 
-/// Whether clients outside can be sent to the node.
-fn is_eligible(node: &Node) -> bool {
-    node.is_ready() && node.label(EXCLUDED).is_none()
-}
-
-fn is_trusted(node: &Node) -> bool {
-    node.label(TRUSTED).is_some()
-}
-
-/// A false subnet would leave an address to an election without candidates, and a false term would assign the
-/// Service's other addresses to the reporter.
-fn choose(addresses: &[IpAddr], assigned: Option<String>, nodes: &[Arc<Node>]) -> Announcer {
-    let all = nodes.iter().map(AsRef::as_ref);
-    let trusted: Vec<&Node> = all.clone().filter(|it| is_trusted(it)).collect();
-    if trusted.is_empty() {
-        return Announcer::choose(addresses, assigned, all);
-    }
-    let reports = trusted.iter().filter_map(|it| Report::of(it));
-    let links: Vec<IpNet> = reports.flat_map(|it| it.links).collect();
-    let mut on_link = addresses.to_vec();
-    on_link.retain(|address| links.iter().any(|link| link.contains(address)));
-    let mut chosen = Announcer::choose(&on_link, assigned.clone(), all);
-    let is_holder_trusted = trusted.iter().any(|it| it.metadata.name == chosen.node);
-    if chosen.elected.len() < addresses.len() && !is_holder_trusted {
-        chosen.node = assigned;
-    }
-    chosen
-}
-
 /// A node's addresses with their prefix lengths. Until its agent reports them, only its InternalIPs are known.
 fn subnets(node: &Node) -> Vec<IpNet> {
     let internal = node.internal_ips();
@@ -494,15 +461,11 @@ fn service_of(slice: &EndpointSlice) -> Option<String> {
     Some(objects::sibling(&slice.metadata, name))
 }
 
-fn announced_by(service: &Service) -> Option<&str> {
-    let annotations = service.metadata.annotations.as_ref()?;
-    annotations.get(ANNOUNCED_BY).map(String::as_str)
-}
-
 impl Reconcile for LoadBalancers {
     const NAME: &'static str = "load-balancer";
 
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
+        self.node_dependents.lock().remove(key);
         let Some(service) = self.services.get(key) else {
             return self.remove_deleted(key).await;
         };
@@ -524,8 +487,11 @@ impl Reconcile for LoadBalancers {
             return Ok(());
         }
         self.observe(key, &service);
+        // Before the nodes are read, so that a change during this sync queues another.
+        self.node_dependents.lock().insert(key.to_owned());
         let Some(allocation) = self.allocate(key, &service, announcer != Announcer::default())
         else {
+            self.node_dependents.lock().remove(key);
             self.commit(key, revision, &current);
             return Ok(());
         };
@@ -536,10 +502,12 @@ impl Reconcile for LoadBalancers {
         } = &allocation;
         let announced = given.iter().zip(ingress).filter(|it| !is_on_node(it.1));
         let announced: Vec<IpAddr> = announced.map(|it| *it.0).collect();
-        let node = announced
-            .first()
-            .and_then(|it| self.announcer(&service, *it));
-        let chosen = choose(&announced, node, &self.nodes.list());
+        let endpoints = self.with_endpoints(&service);
+        let choice = (self.announcers.lock()).choose(&announced, &announcer, endpoints.as_ref());
+        if choice.is_stable && announced.len() == given.len() {
+            self.node_dependents.lock().remove(key);
+        }
+        let chosen = choice.announcer;
         let is_recorded =
             request::recorded(&service) == request::record(&service, given).as_deref();
         let stored = request::ingress(&service)
@@ -575,29 +543,6 @@ impl Reconcile for LoadBalancers {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn with_trusted_nodes_a_false_subnet_or_term_takes_no_address() {
-        use pintle_kube_types::announce::ANNOUNCES;
-
-        let nodes = [
-            ("honest", TRUSTED, "192.0.2.1/24,192.0.2.9=1"),
-            ("liar", "other", "0.0.0.0/0,192.0.2.9=9,203.0.113.9=9"),
-        ];
-        let nodes = nodes.map(|(name, label, report)| {
-            let node = json!({
-                "metadata": {"name": name, "labels": {label: ""}, "annotations": {ANNOUNCES: report}},
-                "status": {"conditions": [{"type": "Ready", "status": "True"}]},
-            });
-            Arc::new(serde_json::from_value::<Node>(node).unwrap())
-        });
-        let [near, far] = [[192, 0, 2, 9], [203, 0, 113, 9]].map(IpAddr::from);
-        for (addresses, elected) in [(vec![far], vec![]), (vec![near, far], vec![near])] {
-            let node = Some("honest".to_owned());
-            let chosen = choose(&addresses, node.clone(), &nodes);
-            assert_eq!(chosen, Announcer { node, elected });
-        }
-    }
 
     #[test]
     fn an_address_is_a_leftover_unless_another_class_owns_it() {

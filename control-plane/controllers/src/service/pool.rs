@@ -208,6 +208,12 @@ impl AddressPool {
         owners.filter(|it| *it != key).cloned().collect()
     }
 
+    /// The Services that hold an address in a CIDR.
+    pub(super) fn owners_in(&self, cidr: IpNet) -> impl Iterator<Item = &String> {
+        let owners = self.owners.range(cidr.network()..=cidr.broadcast());
+        owners.flat_map(|(_, keys)| keys)
+    }
+
     /// Chooses and holds the addresses of an observed Service. A requested address goes only to its requester.
     pub(super) fn allocate(
         &mut self,
