@@ -16,7 +16,7 @@ use pintle_util::sort::Order as _;
 const BY_LABEL: &str = "label";
 const BY_SELECTOR: &str = "selector";
 
-pub(super) fn label_key(namespace: &str, (key, value): (&String, &String)) -> String {
+pub(crate) fn label_key(namespace: &str, (key, value): (&String, &String)) -> String {
     [namespace, key, value].join("=")
 }
 
@@ -87,9 +87,14 @@ fn child(parent: &str, edge: impl Hash) -> String {
 }
 
 fn path<K: Selecting>(object: &K) -> Vec<String> {
-    let mut node = object.metadata().namespace().to_owned();
+    selector_path(object.metadata().namespace(), object.required_labels())
+}
+
+/// The values under which an index files a selector that requires these labels. See [`by_selector`].
+pub(crate) fn selector_path(namespace: &str, required: Option<&Labels>) -> Vec<String> {
+    let mut node = namespace.to_owned();
     let mut path = vec![node.clone()];
-    for label in object.required_labels().into_iter().flatten() {
+    for label in required.into_iter().flatten() {
         node = child(&node, label);
         path.push(node.clone());
     }
@@ -121,10 +126,19 @@ pub(crate) fn count<K: Selecting>(all: &Informer<K>, namespace: &str) -> usize {
 /// The objects in the pod's namespace whose required labels it has.
 pub(crate) fn selecting<K: Selecting>(all: &Informer<K>, pod: &impl Meta) -> Vec<Arc<K>> {
     all.add_index(BY_SELECTOR, path);
-    let mut found: Vec<_> = ends(pod, |node| all.count_by_index(BY_SELECTOR, node) > 0)
+    by_selector(all, BY_SELECTOR, pod)
+}
+
+/// As [`selecting`], for an object of any kind and an index of [`selector_path`]s.
+pub(crate) fn by_selector<K: Kind>(
+    all: &Informer<K>,
+    index: &str,
+    selected: &impl Meta,
+) -> Vec<Arc<K>> {
+    let mut found: Vec<_> = ends(selected, |node| all.count_by_index(index, node) > 0)
         .iter()
-        .flat_map(|end| all.by_index(BY_SELECTOR, end))
-        .filter(|object| object.metadata().namespace() == pod.namespace())
+        .flat_map(|end| all.by_index(index, end))
+        .filter(|object| object.metadata().namespace() == selected.namespace())
         .collect();
     found.order_by(|a, b| a.metadata().name.cmp(&b.metadata().name));
     found.dedup_by(|a, b| a.metadata().name == b.metadata().name);
