@@ -23,6 +23,7 @@ use super::queue::WorkQueue;
 use super::{objects, pods};
 
 mod ledger;
+mod tally;
 
 use ledger::{Demand, Ledger};
 

@@ -1,9 +1,11 @@
 //! How many pods each workload may create, given the pods that are stuck. Pure.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
+
+use super::tally::Tally;
 
 /// The stuck pods that a workload may have before it is throttled. The pods of other workloads shrink this window.
 const WINDOW: usize = 500;
@@ -80,6 +82,10 @@ pub(super) struct Ledger {
     /// The pods that all nodes can hold.
     pub(super) capacity: usize,
     entries: HashMap<Key, Entry>,
+    /// Sums over the entries, so that a sync reads no other workload's.
+    pods: Tally,
+    gang_pods: Tally,
+    holds: Tally,
 }
 
 /// `limit`, halved for each `unit` that is `used`.
@@ -91,35 +97,37 @@ fn namespace(key: &Key) -> &str {
     key.1.split_once('/').map_or("", |it| it.0)
 }
 
+/// A [`share`] that only pods of the same namespace and at least this priority use up. It is divided by the number
+/// of other namespaces with such pods, so the shares of n namespaces add up to about ln n limits.
+fn own_share(pods: &Tally, key: &Key, priority: i32, (limit, unit): (usize, usize)) -> usize {
+    let (used, namespaces) = pods.split(namespace(key), priority);
+    let parts = namespaces.max(1);
+    share(limit / parts, used * parts, unit)
+}
+
 impl Ledger {
-    /// The sum of `count` in the namespace of `key`, and the number of other namespaces in which it is not 0.
-    fn split(&self, key: &Key, count: impl Fn(&Entry) -> usize) -> (usize, usize) {
-        let (home, mut own, mut others) = (namespace(key), 0, HashSet::new());
-        for (other, entry) in &self.entries {
-            match count(entry) {
-                0 => {}
-                count if namespace(other) == home => own += count,
-                _ => {
-                    others.insert(namespace(other));
-                }
-            }
-        }
-        (own, others.len())
+    /// Each tally, with what an entry adds to it.
+    fn tallies(&mut self, entry: &Entry) -> [(&mut Tally, usize); 3] {
+        [
+            (&mut self.pods, entry.pods()),
+            (&mut self.gang_pods, entry.gang_pods()),
+            (&mut self.holds, usize::from(entry.hold.is_some())),
+        ]
     }
 
-    /// A [`share`] that only pods of the same namespace and at least this priority use up. It is divided by the number
-    /// of other namespaces with such pods, so the shares of n namespaces add up to about ln n limits.
-    fn own_share(
-        &self,
-        key: &Key,
-        priority: i32,
-        pods: fn(&Entry) -> usize,
-        (limit, unit): (usize, usize),
-    ) -> usize {
-        let rivals = |it: &Entry| if it.priority < priority { 0 } else { pods(it) };
-        let (used, namespaces) = self.split(key, rivals);
-        let parts = namespaces.max(1);
-        share(limit / parts, used * parts, unit)
+    fn insert(&mut self, key: Key, entry: Entry) {
+        for (tally, count) in self.tallies(&entry) {
+            tally.add(namespace(&key), entry.priority, count);
+        }
+        self.entries.insert(key, entry);
+    }
+
+    fn remove(&mut self, key: &Key) -> Option<Entry> {
+        let entry = self.entries.remove(key)?;
+        for (tally, count) in self.tallies(&entry) {
+            tally.subtract(namespace(key), entry.priority, count);
+        }
+        Some(entry)
     }
 
     pub(super) fn contains(&self, key: &Key) -> bool {
@@ -134,30 +142,26 @@ impl Ledger {
             gang,
             priority,
         } = demand;
-        let mut entry = self.entries.remove(&key).unwrap_or_default();
+        let mut entry = self.remove(&key).unwrap_or_default();
         let hold = entry.hold.take();
         (entry.stuck, entry.reserved) = (stuck, 0);
         if wanted == 0 {
             if stuck > 0 {
-                self.entries.insert(key, entry);
+                self.insert(key, entry);
             }
             return Grant::default();
         }
         entry.priority = priority;
-        let (mut others, mut in_gangs) = (0, 0);
-        for other in self.entries.values() {
-            others += other.pods();
-            in_gangs += other.gang_pods();
-        }
+        let (others, in_gangs) = (self.pods.total(), self.gang_pods.total());
         // A part of a gang cannot run, so gangs are admitted whole, and only admitted gangs keep others out.
         let limit = GANG_WINDOW.max(self.capacity);
         let is_admitted = gang <= entry.gang.max(share(limit, in_gangs, limit / 4))
-            || gang <= self.own_share(&key, priority, Entry::gang_pods, (limit, limit / 4));
+            || gang <= own_share(&self.gang_pods, &key, priority, (limit, limit / 4));
         entry.gang = if is_admitted { gang } else { 0 };
         let unit = (WINDOW / 2).max(self.capacity / 8);
         let mut base = share(WINDOW, others, unit).max(MIN_WINDOW);
         if stuck + wanted > base {
-            base = base.max(self.own_share(&key, priority, Entry::pods, (WINDOW, unit)));
+            base = base.max(own_share(&self.pods, &key, priority, (WINDOW, unit)));
         }
         // As in TCP's slow start, pods that get through widen the window.
         let earned = placed.min(WINDOW).max(placed / 8);
@@ -178,43 +182,44 @@ impl Ledger {
                 bindings: 0,
             }));
             hold.bindings = stuck + least - window;
-            let (siblings, namespaces) = self.split(&key, |it| usize::from(it.hold.is_some()));
+            let (siblings, namespaces) = self.holds.split(namespace(&key), i32::MIN);
             let parts = (siblings + 1) * (namespaces + 1);
             grant = hold.trickle(wanted, others + stuck, parts, now);
         }
         entry.reserved = grant.count.max(entry.gang.saturating_sub(stuck + placed));
-        self.entries.insert(key, entry);
+        self.insert(key, entry);
         grant
     }
 
     /// Notes that a pod was bound. Returns whether that ends its workload's wait.
     pub(super) fn bound(&mut self, key: &Key) -> bool {
-        let Some(entry) = self.entries.get_mut(key) else {
+        let Some(mut entry) = self.remove(key) else {
             return false;
         };
         match entry.stuck.checked_sub(1) {
             Some(stuck) => entry.stuck = stuck,
             None => entry.reserved = entry.reserved.saturating_sub(1),
         }
-        if let Some(hold) = &mut entry.hold {
+        let is_open = entry.hold.as_mut().is_some_and(|hold| {
             hold.bindings = hold.bindings.saturating_sub(1);
-            return hold.bindings == 0;
+            hold.bindings == 0
+        });
+        if entry.hold.is_some() || entry.pods() > 0 {
+            self.insert(key.clone(), entry);
         }
-        if entry.stuck + entry.reserved == 0 {
-            self.entries.remove(key);
-        }
-        false
+        is_open
     }
 
     /// Releases what was reserved for pods that the API refused.
     pub(super) fn refused(&mut self, key: &Key) {
-        if let Some(entry) = self.entries.get_mut(key) {
+        if let Some(mut entry) = self.remove(key) {
             (entry.reserved, entry.gang) = (0, 0);
+            self.insert(key.clone(), entry);
         }
     }
 
     pub(super) fn forget(&mut self, key: &Key) {
-        self.entries.remove(key);
+        self.remove(key);
     }
 }
 
