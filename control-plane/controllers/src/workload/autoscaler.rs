@@ -23,7 +23,7 @@ use pintle_client::{
     Client, EventRecorder, Informer, InformerEvent, PodView, from_object, object_key, to_object,
 };
 use pintle_kube_types::access::prelude::*;
-use pintle_kube_types::selector::Operator;
+
 use pintle_kube_types::{GroupVersionResource, LabelSelector, Status};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -271,13 +271,7 @@ impl Autoscalers {
     }
 
     fn selected(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<PodView>> {
-        let required = selector
-            .requirements()
-            .iter()
-            .filter_map(|it| match &it.operator {
-                Operator::In(values) if values.len() == 1 => Some((&it.key, values.first()?)),
-                _ => None,
-            });
+        let required = selectors::required_labels(selector);
         let mut pods = selection::pods(&self.pods, namespace, required);
         pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
         pods
