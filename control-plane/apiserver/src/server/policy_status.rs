@@ -3,12 +3,12 @@
 //! It is in this crate because it needs the registry's schemas. A policy is checked again when its spec changes,
 //! and when a kind that it names is added, changed or removed.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use pintle_api::admission::configurations::GROUP;
 use pintle_api::auth::UserInfo;
-use pintle_client::{Client, Patch};
+use pintle_client::{Client, InformerEvent, Patch, object_key};
 use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::{GroupVersionResource, Object, Status};
 use serde_json::json;
@@ -34,36 +34,44 @@ impl ApiServer {
         let informer = client.dyn_informer(&gvr);
         let (mut events, mut registry_changes) =
             (informer.subscribe(), self.registry().subscribe());
-        // By UID: the generation and the kinds that the status was written for.
-        let mut checked: HashMap<String, (i64, Kinds)> = HashMap::new();
+        // By name: the UID, the generation and the kinds that the status was written for.
+        let mut checked: HashMap<String, (String, i64, Kinds)> = HashMap::new();
+        let mut due = BTreeSet::<String>::new();
         loop {
-            while events.try_next().is_some() {}
             let registry = self.registry().snapshot();
-            let mut earlier = std::mem::take(&mut checked);
-            let mut failed = false;
-            for policy in informer.list() {
+            for name in std::mem::take(&mut due) {
+                let earlier = checked.remove(&name);
+                let Some(policy) = informer.get(&name) else {
+                    continue;
+                };
                 let policy = &policy.object;
-                let uid = policy.uid().unwrap_or_default();
-                let state = (policy.generation(), Kinds::of(policy, &registry));
-                if earlier.remove(uid).as_ref() != Some(&state)
-                    && let Err(error) = write_status(client, &gvr, policy, &state.1).await
+                let uid = policy.uid().unwrap_or_default().to_owned();
+                let state = (uid, policy.generation(), Kinds::of(policy, &registry));
+                if earlier.as_ref() != Some(&state)
+                    && let Err(error) = write_status(client, &gvr, policy, &state.2).await
                 {
                     // The informer delivers the change that caused these.
                     if !error.is_conflict() && !error.is_not_found() {
-                        tracing::warn!(%error, policy = policy.name(), "failed to write the type check");
-                        failed = true;
+                        tracing::warn!(%error, policy = name, "failed to write the type check");
+                        due.insert(name);
                     }
                     continue;
                 }
-                checked.insert(uid.to_owned(), state);
+                checked.insert(name, state);
             }
-            drop((earlier, registry));
+            drop(registry);
             tokio::select! {
-                event = events.next() => if event.is_none() {
-                    return;
+                event = events.next() => match event {
+                    Some(
+                        InformerEvent::Added(policy)
+                        | InformerEvent::Updated { new: policy, .. }
+                        | InformerEvent::Deleted(policy),
+                    ) => due.extend([object_key(&policy.metadata)]),
+                    Some(InformerEvent::Synced) => {}
+                    None => return,
                 },
-                _ = registry_changes.changed() => {}
-                () = tokio::time::sleep(RETRY_DELAY), if failed => {}
+                _ = registry_changes.changed() => due.extend(checked.keys().cloned()),
+                () = tokio::time::sleep(RETRY_DELAY), if !due.is_empty() => {}
             }
         }
     }
