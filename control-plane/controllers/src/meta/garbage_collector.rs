@@ -212,7 +212,7 @@ impl GarbageCollector {
     fn add_all(&self, work: Vec<Work>) {
         for work in work {
             self.queue.add(match work {
-                Work::Delete(uid) => format!("delete/{uid}"),
+                Work::Delete(uid) => delete_key(&uid),
                 Work::Orphan(uid) => format!("orphan/{uid}"),
             });
         }
@@ -261,6 +261,8 @@ impl GarbageCollector {
         let Some(item) = self.graph.lock().get(uid).cloned() else {
             return Ok(());
         };
+        // In a foreground deletion, each dependent that goes queues its owner, which looks at all the others.
+        self.queue.pace(delete_key(uid), item.dependents.len());
         if item.deleting && !item.deleting_dependents {
             return Ok(());
         }
@@ -531,6 +533,10 @@ impl Reconcile for GarbageCollector {
             None => Ok(()),
         }
     }
+}
+
+fn delete_key(uid: &str) -> String {
+    format!("delete/{uid}")
 }
 
 fn observed(resource: &ResourceInfo, metadata: Metadata) -> Observed {

@@ -29,6 +29,8 @@ const WORKERS: usize = 4;
 const FINALIZER: &str = "kubernetes";
 /// A pass lists every resource, so deletions share one.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// How many objects a remaining one counts as when passes are paced: each decodes it and deletes it again.
+const OBJECT_WEIGHT: usize = 25;
 
 /// Whether new objects may be made in the namespace.
 pub(crate) fn is_active(namespace: &Namespace) -> bool {
@@ -100,7 +102,7 @@ impl Namespaces {
     /// A deletion that waits for an extension server continues when it is back or its APIService is gone.
     async fn retry_on_new_resources(&self) {
         let mut changes = self.client.resource_changes();
-        while changes.changed().await.is_ok() {
+        while super::resources_changed(&mut changes).await.is_some() {
             for namespace in self.cache.list() {
                 if namespace.is_deleting() {
                     let name = namespace.name();
@@ -249,6 +251,8 @@ impl Reconcile for Namespaces {
         if remains.is_empty() {
             return self.finalize(&namespace).await;
         }
+        let left: usize = remains.objects.values().sum();
+        self.queue.pace(key, OBJECT_WEIGHT * left);
         self.report(&namespace, &remains).await?;
         Err(ReconcileError::Waiting {
             what: format!("the content of namespace {key} to be deleted"),

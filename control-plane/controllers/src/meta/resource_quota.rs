@@ -123,7 +123,7 @@ impl ResourceQuotas {
         loop {
             let mut unwanted = std::mem::take(&mut running);
             for (resource, gvr) in self.countable() {
-                if self.quotas.by_index(BY_RESOURCE, &resource).is_empty() {
+                if self.quotas.count_by_index(BY_RESOURCE, &resource) == 0 {
                     continue;
                 }
                 let stop = unwanted.remove(&gvr).unwrap_or_else(|| {

@@ -34,6 +34,8 @@ const WORKERS: usize = 4 * super::WORKERS;
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// The key that stands for the finished pods as a whole; no pod has it.
 const FINISHED: &str = "";
+/// How many objects a finished pod counts as when prunings are paced: each looks all of them up and sorts them twice.
+const POD_WEIGHT: usize = 5;
 
 /// The controller; see the module documentation.
 pub(crate) struct PodGc {
@@ -144,6 +146,7 @@ impl PodGc {
     /// Removes finished pods beyond the number that is kept.
     async fn prune(&self) -> Result<(), ReconcileError> {
         let keys = self.finished.lock().clone();
+        self.queue.pace(FINISHED, POD_WEIGHT * keys.len());
         let mut finished: Vec<_> = keys.iter().filter_map(|key| self.pods.get(key)).collect();
         finished.retain(PodFields::has_ended);
         for pod in excess(finished, self.threshold.load(Ordering::Relaxed)) {

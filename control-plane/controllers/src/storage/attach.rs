@@ -235,6 +235,8 @@ impl Reconcile for AttachDetach {
         }
         self.created_at.lock().remove(name);
         let mut sites = self.informers.sites(name);
+        let read = sites.values().map(|site| 1 + site.pods.len()).sum();
+        self.queue.pace(name, read);
         self.time_unwanted(name, &mut sites);
         let plan = plan::plan(name, &sites, self.clock.now());
         if !plan.actions.is_empty() && seen < self.complete_at().await? {

@@ -117,6 +117,7 @@ impl Binder {
     /// The names of the unscheduled pods that use a claim.
     fn consumers(&self, key: &str) -> Vec<String> {
         let users = self.pods.by_index(BY_CLAIM, key);
+        self.queue.pace(key, users.len());
         users
             .iter()
             .filter(|pod| pods::node_name(pod).is_none() && !pod.has_ended())

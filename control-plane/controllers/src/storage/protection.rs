@@ -179,13 +179,12 @@ impl Guard for Claims {
 
     async fn in_use(&self, claim: &PersistentVolumeClaim) -> Result<bool, Status> {
         let meta = &claim.metadata;
-        let keeps = |pod: &Arc<PodView>| {
+        let keeps = |pod: &PodView| {
             shared::uses(pod, claim) && kept_by(pod).any(|(name, _)| name == meta.name())
         };
         // A cache that is as recent as the claim's deletion has every pod that may have mounted it.
         let is_complete = self.pods.resource_version() >= objects::revision(meta);
-        let cached = self.pods.by_index(BY_CLAIM, &object_key(meta));
-        let is_used = cached.iter().any(keeps);
+        let is_used = self.pods.any_by_index(BY_CLAIM, &object_key(meta), keeps);
         if is_used || is_complete {
             return Ok(is_used);
         }
@@ -261,7 +260,7 @@ impl AttributesClasses {
         users: &Informer<K>,
         named: fn(&K) -> Vec<String>,
     ) -> Result<bool, Status> {
-        if !users.by_index(BY_ATTRIBUTES_CLASS, name).is_empty() {
+        if users.count_by_index(BY_ATTRIBUTES_CLASS, name) > 0 {
             return Ok(true);
         }
         let (stored, _) = self.client.list::<K>(None, &ListParams::default()).await?;

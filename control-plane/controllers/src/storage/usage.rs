@@ -75,8 +75,8 @@ impl Reconcile for ClaimUsage {
         else {
             return Ok(());
         };
-        let is_user = |pod: &Arc<PodView>| needs_volumes(pod) && shared::uses(pod, &claim);
-        let (status, reason, message) = if self.pods.by_index(BY_CLAIM, key).iter().any(is_user) {
+        let is_user = |pod: &PodView| needs_volumes(pod) && shared::uses(pod, &claim);
+        let (status, reason, message) = if self.pods.any_by_index(BY_CLAIM, key, is_user) {
             (
                 "False",
                 "PodUsingPVC",

@@ -260,11 +260,7 @@ impl Deployments {
     fn old_pods_running(&self, sets: &Sets) -> bool {
         sets.old.iter().any(|rs| {
             rolling::status_replicas(rs) > 0
-                || self
-                    .pods
-                    .by_owner(rs.uid())
-                    .iter()
-                    .any(|pod| !pod.has_ended())
+                || self.pods.any_by_owner(rs.uid(), |pod| !pod.has_ended())
         })
     }
 

@@ -54,6 +54,7 @@ mod daemon_set;
 mod device_allocation;
 mod fencing;
 mod gangs;
+mod growth;
 mod load_balancer;
 mod local;
 mod migration;

@@ -1,7 +1,7 @@
 //! The work for one object does not grow with the number of other objects. It is counted, not timed: the objects that
 //! the controllers, the scheduler and admission list from informers.
 //!
-//! DaemonSets and LoadBalancer Services are left out, because each of them depends on every node.
+//! DaemonSets are left out, because each of them depends on every node. [`super::growth`] has the LoadBalancer Services.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -123,7 +123,7 @@ async fn perform(cluster: &Cluster, step: Step, kind: &str, number: usize) {
 }
 
 /// Waits until nothing is listed or changed for a while, and returns the objects listed so far.
-async fn settle(cluster: &Cluster, quiet: Duration) -> u64 {
+pub(super) async fn settle(cluster: &Cluster, quiet: Duration) -> u64 {
     let progress = || (count_listed(0), *cluster.changes.borrow());
     loop {
         let before = progress();

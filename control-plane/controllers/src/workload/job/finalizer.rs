@@ -83,8 +83,9 @@ impl Orphans {
             }
         });
         host.route(&this.namespaces, &this, |this, event| {
-            if let (_, Some(Namespace { metadata, .. })) = objects::sides(event)
+            if let (old, Some(Namespace { metadata, .. })) = objects::sides(event)
                 && metadata.deletion_timestamp.is_some()
+                && !old.is_some_and(Namespace::is_deleting)
             {
                 for pod in this.pods.list_namespace(metadata.name()) {
                     this.enqueue(&pod);
