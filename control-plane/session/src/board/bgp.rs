@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use k8s_openapi::ByteString;
@@ -23,6 +24,9 @@ use super::data::{RETRY_INTERVAL, Unreadable};
 use super::{Board, Informers, key};
 use crate::view::Current;
 use crate::watched::{Entry, Watched};
+
+/// After a snapshot of cordoned nodes, which each node's change can outdate. About ten times what a node adds to it.
+const PAUSE_PER_NODE: Duration = Duration::from_micros(50);
 
 pub(crate) struct Bgp {
     neighbors: Informer<DynamicObject>,
@@ -127,6 +131,11 @@ impl Snapshot {
         snapshot
     }
 
+    /// Whether it may differ after a change of this node. Without a cordon, it has nothing of any node.
+    fn depends_on(&self, node: Option<&Node>) -> bool {
+        !self.cordoned.is_empty() || node.is_some_and(bgp::is_cordoned)
+    }
+
     fn config(&self, node: &Node) -> NodeConfig {
         let mut config = NodeConfig::default();
         for (name, neighbor) in &self.neighbors {
@@ -217,6 +226,10 @@ impl Board {
                 .collect_tree();
             // The board's other futures share this task.
             tokio::task::yield_now().await;
+            if !snapshot.cordoned.is_empty() {
+                let count = u32::try_from(informers.nodes.count()).unwrap_or(u32::MAX);
+                tokio::time::sleep(PAUSE_PER_NODE * count).await;
+            }
             let mut retry = Box::pin(pintle_progress::sleep(RETRY_INTERVAL));
             while changed.is_empty() {
                 tokio::select! {
@@ -226,7 +239,13 @@ impl Board {
                     Some(event) = secrets.next() => if key(&event).is_some_and(|it| used.contains(&it)) {
                         break;
                     },
-                    Some(event) = nodes.next() => changed.extend(affected(&event)),
+                    Some(event) = nodes.next() => if let Some(node) = affected(&event) {
+                        if snapshot.depends_on(informers.nodes.get(&node).as_deref()) {
+                            changed.insert(node);
+                        } else {
+                            self.inner.state.lock().tell_node(&node, Watched::Bgp, SESSION_KEY);
+                        }
+                    },
                 }
             }
         }

@@ -102,3 +102,48 @@ async fn only_selected_nodes_get_the_password_and_only_cordoned_ones_their_succe
     drop(session);
     server.stop().await;
 }
+
+#[tokio::test]
+#[ignore = "full: it creates many nodes"]
+async fn a_node_that_changes_does_not_make_the_server_read_all_others() {
+    const NODES: usize = 60;
+    const CHANGES: usize = 30;
+    if !pintle_needs::own_process() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(dir.path(), [78, 179]).await;
+    pintle_wait::count_only_idle_time(&[]);
+    let admin = server.control_plane.client(UserInfo::apiserver());
+    for number in 0..NODES {
+        let node = json!({"metadata": {"name": format!("n{number}")}});
+        admin.create::<Node>(&json(node)).await.unwrap();
+    }
+    let spec = json!({"address": "192.0.2.1", "peerASN": 1, "localASN": 2});
+    let neighbor = Object::from_value(json!({"metadata": {"name": "tor"}, "spec": spec})).unwrap();
+    admin
+        .dyn_create(&RESOURCE, None, None, None, neighbor)
+        .await
+        .unwrap();
+    let edit = async |patch: Value| {
+        let patch = Patch::Merge(patch);
+        admin.patch::<Node>(None, "n0", &patch, None).await.unwrap();
+    };
+    let settled = async || {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        usize::try_from(pintle_metrics::server::count_listed(0)).unwrap()
+    };
+    for is_cordoned in [false, true] {
+        edit(json!({"spec": {"unschedulable": is_cordoned}})).await;
+        let before = settled().await;
+        for number in 0..CHANGES {
+            edit(json!({"metadata": {"labels": {"rack": number.to_string()}}})).await;
+        }
+        let listed = settled().await - before;
+        assert!(
+            (1..NODES * CHANGES / 2).contains(&listed),
+            "{is_cordoned}: {listed}"
+        );
+    }
+    server.stop().await;
+}
