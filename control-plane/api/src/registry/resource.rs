@@ -198,8 +198,14 @@ impl Resource {
 
     /// As [`field`](Self::field); a list that requires one value of the field is served from an index.
     #[must_use]
-    pub fn indexed_field(mut self, path: &str) -> Self {
-        self = self.field(path);
+    pub fn indexed_field(self, path: &str) -> Self {
+        self.indexed_field_at(path, path)
+    }
+
+    /// As [`indexed_field`](Self::indexed_field), under another name.
+    #[must_use]
+    pub fn indexed_field_at(mut self, name: &str, path: &str) -> Self {
+        self = self.field_at(name, path, "");
         if let Some(field) = Arc::make_mut(&mut self.fields).last_mut() {
             field.indexed = true;
         }

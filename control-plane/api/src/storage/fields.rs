@@ -32,6 +32,14 @@ impl SelectableField {
     }
 }
 
+/// The JSON pointer to a label (RFC 6901).
+pub(super) fn label_pointer(name: &str) -> String {
+    format!(
+        "/metadata/labels/{}",
+        name.replace('~', "~0").replace('/', "~1")
+    )
+}
+
 /// A range of [`Selectable::text`].
 type Span = [u32; 2];
 

@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -58,6 +58,8 @@ const HISTORY_OBJECTS: usize = 10_000;
 const BATCH: usize = 512;
 /// A reader of the store's history keeps up if it continues within this time.
 const READER_TIMEOUT: Duration = Duration::from_mins(1);
+/// An index is dropped between one and two of these after its last use.
+const INDEX_SWEEP_INTERVAL: Duration = Duration::from_mins(5);
 
 /// A revision's table row without its ages, which depend on the time of the request.
 #[derive(Debug)]
@@ -290,6 +292,8 @@ pub struct ResourceCache {
     inner: RwLock<Cached>,
     changed: watch::Sender<u64>,
     hub: watch::Receiver<u64>,
+    /// The candidates of queries by label since an index was last built or swept.
+    scanned: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -329,6 +333,7 @@ impl ResourceCache {
             }),
             changed: watch::Sender::new(floor),
             hub,
+            scanned: AtomicUsize::new(0),
         }
     }
 
@@ -662,9 +667,21 @@ impl Hub {
             () = clock.track(&store, self.revision.subscribe()) => {}
             () = self.follow(&store, &clock, &shutdown) => {}
             () = self.expire_protobuf() => {}
+            () = self.expire_indexes() => {}
         }
         if !shutdown.is_cancelled() {
             self.failed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Never returns.
+    async fn expire_indexes(&self) {
+        loop {
+            tokio::time::sleep(INDEX_SWEEP_INTERVAL).await;
+            let caches: Vec<_> = self.resources.read().values().cloned().collect();
+            for cache in caches {
+                cache.sweep_indexes();
+            }
         }
     }
 

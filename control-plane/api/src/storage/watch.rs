@@ -79,6 +79,7 @@ impl Filter {
             start,
             index: indexed
                 .find_map(|field| Some((field, self.fields.as_ref()?.required(&field.name)?))),
+            labels: self.labels.as_ref(),
             limit: usize::MAX,
         }
     }

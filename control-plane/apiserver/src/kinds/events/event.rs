@@ -58,7 +58,12 @@ pub(crate) fn resource() -> Resource {
         .field_at("reportingController", "reportingComponent", "");
     for field in core.fields.iter() {
         if let Some(name) = field.name.strip_prefix("involvedObject.") {
-            resource = resource.field_at(&format!("regarding.{name}"), &field.name, "");
+            let name = format!("regarding.{name}");
+            resource = if field.indexed {
+                resource.indexed_field_at(&name, &field.name)
+            } else {
+                resource.field_at(&name, &field.name, "")
+            };
         }
     }
     resource

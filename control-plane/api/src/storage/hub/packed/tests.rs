@@ -104,6 +104,7 @@ fn indexes_watches_and_the_quota_see_compressed_events_whole() {
         scope: PREFIX,
         start: "",
         index: Some((&field, &name)),
+        labels: None,
         limit: usize::MAX,
     };
     let [found]: [Arc<Entry>; 1] = cache.select(&query).0.entries.try_into().unwrap();
