@@ -74,7 +74,7 @@ pub(crate) fn request(ctx: &TcContext, packet: &Packet, found: &mut Translation)
             return TC_ACT_SHOT;
         }
     }
-    if nat::rewrite(skb, packet, found) == TC_ACT_SHOT {
+    if nat::rewrite_in_place(skb, packet, found) == TC_ACT_SHOT {
         return TC_ACT_SHOT;
     }
     go_on(ctx, &found.flow, found.key.source, sender)

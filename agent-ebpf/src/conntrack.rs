@@ -29,7 +29,9 @@ use pintle_ebpf_abi::{
 use crate::alias::{self, NOBODY};
 use crate::argument::{checked, checked_mut};
 use crate::ip::{IPPROTO_UDP, RST, SYN, opens};
-use crate::packet::{FRAGMENT, HAS_TRANSPORT, LATER_FRAGMENT, Packet, VALID_LENGTH, is_elsewhere};
+use crate::packet::{
+    COMMON, FRAGMENT, HAS_TRANSPORT, LATER_FRAGMENT, Packet, VALID_LENGTH, is_elsewhere,
+};
 use crate::table::{self, Share, seconds};
 use crate::tuple::{copy, is_tcp};
 use crate::zero::zeroed;
@@ -149,11 +151,16 @@ pub(crate) extern "C" fn lookup(
     let (Some(packet), Some(found)) = (checked(packet), checked_mut(found)) else {
         return UNTRACKED;
     };
-    let outcome = read_key(skb, packet, found, whose);
-    if outcome != DUE {
-        return outcome;
+    let ctx = &TcContext::new(skb);
+    if packet.is(COMMON) && !is_elsewhere(ctx) {
+        found.key = copy(&packet.key);
+    } else {
+        let outcome = read_key(skb, packet, found, whose);
+        if outcome != DUE {
+            return outcome;
+        }
     }
-    let (end, ack) = packet.sequence(&TcContext::new(skb));
+    let (end, ack) = packet.sequence(ctx);
     track(found, packet.control.into(), end, ack, whose)
 }
 
@@ -220,7 +227,7 @@ fn track(found: &mut Translation, control: u32, end: u32, ack: u32, whose: u32) 
     if outcome == DUE { KNOWN } else { outcome }
 }
 
-/// The fast path: one lookup, and for TCP data one write.
+/// The fast path: one lookup, and for TCP data one write. A UDP flow without replies takes a second lookup.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn find_record(
@@ -241,21 +248,32 @@ pub(crate) extern "C" fn find_record(
     if !applies(key, &entry.value, whose) {
         return NEW;
     }
-    let Some(left) = entry.expires.checked_sub(seconds()) else {
+    let now = seconds();
+    let Some(left) = entry.expires.checked_sub(now) else {
         record::remove(key, entry);
         return NEW;
     };
     found.flow = copy(&entry.value);
-    if is_steady(seen.flags(), is_tcp(key), control as u8, left) {
-        if is_tcp(key) {
-            let flags = follow(seen.flags(), end);
-            if flags != seen.flags() {
-                seen.replace(entry, flags);
-            }
-        }
-        return KNOWN;
+    let own = seen.flags();
+    if !is_tcp(key) {
+        // Both directions of a protected flow have had a datagram.
+        let other = if own & EVICTABLE == 0 {
+            0
+        } else {
+            let back = &found.flow.reverse(key.protocol);
+            record::partner(key, back).map_or(0, |other| other.value.flags)
+        };
+        let is_steady = Pair { own, other }.is_udp_steady(now, left);
+        return if is_steady { KNOWN } else { DUE };
     }
-    DUE
+    if !is_steady(own, control as u8, left) {
+        return DUE;
+    }
+    let flags = follow(own, end);
+    if flags != own {
+        seen.replace(entry, flags);
+    }
+    KNOWN
 }
 
 /// Updates both directions, or removes the record.
@@ -327,6 +345,9 @@ pub(crate) extern "C" fn advance_record(key: &FlowKey, control: u32, end: u32, a
         } else if is_renewed || after.other != other_seen.flags() {
             queue::push(back, after.other, expires, after.own);
         }
+    } else if own_seen.flags() & EVICTABLE != 0 {
+        let original = if after.own & REPLY == 0 { key } else { back };
+        queue::void_ticket(original, after.own);
     }
     outcome
 }

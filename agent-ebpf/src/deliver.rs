@@ -1,18 +1,48 @@
 //! Redirects a packet into a local pod's interface, bypassing the host's routing and netfilter.
 
-use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT};
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_PIPE, TC_ACT_SHOT};
 use aya_ebpf::helpers::generated::{bpf_check_mtu, bpf_redirect, bpf_redirect_peer};
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::{LIMITED, Pod, Reason};
+use pintle_ebpf_abi::{LIMITED, OF_POD, Pod, Reason};
 
+use crate::conntrack::{self, NEW, REVERSE, Translation, UNTRACKED};
 use crate::drops::{addresses, shot, shot_unseen};
 use crate::packet::{FRAGMENT, Packet};
 use crate::policy::{Subject, Way, permits};
-use crate::{link, maps};
+use crate::route::halves;
+use crate::{frame, link, maps, nat};
 
 /// Mark of a packet that needs nothing any more on the host side of the pod that it is for. No mark goes from one
 /// network namespace to another, so no pod can set it.
 const SETTLED: u32 = 0x7069_6e74;
+
+/// In place of a verdict: the packet may be a reply to a connection that was translated for a local pod, and
+/// [`reply`] delivers it. Only a [`COMMON`](crate::packet::COMMON) packet gets this. The others are translated on the host
+/// side of the pod's interface, which costs a transmission and the backlog queue.
+pub(crate) const NEEDS_NAT: i32 = TC_ACT_PIPE;
+
+/// Applies reverse NAT, if the packet has a record, and puts it straight into its pod.
+#[inline(always)]
+pub(crate) fn reply(ctx: &TcContext, packet: &Packet, found: &mut Translation) -> i32 {
+    let skb = ctx.skb.skb;
+    let outcome = conntrack::lookup(skb, packet, found, OF_POD | REVERSE);
+    if !matches!(outcome, UNTRACKED | NEW) && nat::rewrite_common(skb, packet, found) == TC_ACT_SHOT
+    {
+        return TC_ACT_SHOT;
+    }
+    enter_pod(skb, packet.key.destination)
+}
+
+/// A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn enter_pod(skb: *mut __sk_buff, address: u32) -> i32 {
+    match maps::pod(address) {
+        Some(pod) => enter(&TcContext::new(skb), pod, true),
+        // It has just been removed.
+        None => shot_unseen(Reason::Unwritable),
+    }
+}
 
 /// Delivers an external packet that NAT has addressed to an isolated pod, if its policies allow that.
 #[inline(always)]
@@ -65,13 +95,8 @@ extern "C" fn fits_pod(skb: *mut __sk_buff, packet: *const Packet, interface: u3
 /// translated.
 #[inline(always)]
 pub(crate) fn enter(ctx: &TcContext, pod: &Pod, is_straight: bool) -> i32 {
-    // Destination and source of the Ethernet header lie together, and so do the addresses in
-    // the entry.
-    let mut header = [0_u8; 12];
-    header[..6].copy_from_slice(&pod.pod_mac);
-    header[6..].copy_from_slice(&pod.host_mac);
     let peer = pod.ifindex;
-    if ctx.store(0, &header, 0).is_err() {
+    if !frame::set_mac_addresses(ctx, [halves(pod.pod_mac), halves(pod.host_mac)]) {
         return shot_unseen(Reason::Unwritable);
     }
     if is_straight {

@@ -19,8 +19,9 @@ use pintle_ebpf_abi::link::{ETHERNET, WIREGUARD};
 use crate::alias::NOBODY;
 use crate::arena::{self, Slots};
 use crate::argument::checked;
-use crate::ip::{IP_CHECKSUM, IP_TTL};
-use crate::packet::Packet;
+use crate::frame::{self, MacAddresses};
+use crate::ip::{IP_CHECKSUM, IP_TTL, difference};
+use crate::packet::{COMMON, Packet};
 use crate::tag::Tag;
 use crate::{ip6, link, route};
 
@@ -61,7 +62,7 @@ pub(crate) struct Exit {
     pub(crate) link: u32,
     neighbour: Neighbour,
     /// The destination and source of the Ethernet header, if `is_resolved`.
-    pub(crate) addresses: [[u16; 3]; 2],
+    pub(crate) addresses: MacAddresses,
     /// The longest packet that is known to fit.
     length: u16,
     is_resolved: bool,
@@ -278,7 +279,7 @@ impl Exit {
         // (`CHECKSUM_COMPLETE`), and a veth subtracts the header that is sent.
         let is_addressed = self.is_resolved
             && self.link & (ETHERNET | WIREGUARD) != 0
-            && ctx.store(0, &self.addresses, 0).is_ok();
+            && frame::set_mac_addresses(ctx, self.addresses);
         if self.is_direct && is_addressed {
             // SAFETY: the helper has no preconditions; the kernel drops the packet if the interface is gone.
             return unsafe { bpf_redirect(self.interface, 0) as i32 };
@@ -307,7 +308,14 @@ pub(crate) fn set_ttl(ctx: &TcContext, packet: &Packet, ttl: u8) -> Result<(), i
         return ctx.store(packet.ip() + ip6::HOPS, &ttl, BPF_F_RECOMPUTE_CSUM.into());
     }
     // The checksum is of 16-bit words: this one is time to live and protocol.
-    let word = |ttl: u8| u64::from(u16::from_ne_bytes([ttl, packet.protocol()]));
-    ctx.l3_csum_replace(packet.ip() + IP_CHECKSUM, word(packet.ttl), word(ttl), 2)?;
+    let word = |ttl: u8| u32::from(u16::from_ne_bytes([ttl, packet.protocol()]));
+    let change = difference([(word(packet.ttl), word(ttl))]);
+    if packet.is(COMMON) {
+        let headers = frame::headers(ctx).ok_or(0)?;
+        headers.ip.ttl = ttl;
+        headers.amend(change);
+        return Ok(());
+    }
+    ctx.l3_csum_replace(packet.ip() + IP_CHECKSUM, 0, change.into(), 0)?;
     ctx.store(packet.ip() + IP_TTL, &ttl, 0)
 }

@@ -36,6 +36,7 @@ mod alias;
 mod arena;
 mod argument;
 mod cidr;
+mod frame;
 mod ip;
 mod ip6;
 mod maps;
@@ -208,6 +209,9 @@ fn on_pod_egress(ctx: TcContext) -> i32 {
         packet.parse(&ctx);
     }
     let mut verdict = noted(&ctx, pod_packets(skb, packet) as u32) as i32;
+    if verdict == deliver::NEEDS_NAT {
+        return deliver::reply(&ctx, packet, found);
+    }
     if verdict == pod::MAY_BE_REPLY {
         let outcome = if packet.is(ICMP_ERROR) {
             pod_error_replies(skb, packet)
@@ -340,7 +344,7 @@ fn on_uplink_ingress(ctx: TcContext) -> i32 {
         return TC_ACT_SHOT;
     }
     if forwarded::is_request(&ctx, packet) {
-        return pod_arrivals(skb, packet);
+        return arrive(&ctx, packet, found);
     }
     if packet.link & KERNEL != 0 && packet.is(TO_POD | TO_CLUSTER_IP) {
         return TC_ACT_UNSPEC;
@@ -352,7 +356,7 @@ fn on_uplink_ingress(ctx: TcContext) -> i32 {
         INSIDE
     } else {
         if remote::comes_from_pod(packet) {
-            let verdict = noted(&ctx, pod_arrivals(skb, packet) as u32) as i32;
+            let verdict = noted(&ctx, arrive(&ctx, packet, found) as u32) as i32;
             if verdict != TC_ACT_UNSPEC {
                 return verdict;
             }
@@ -385,6 +389,14 @@ fn on_uplink_ingress(ctx: TcContext) -> i32 {
         return TC_ACT_SHOT;
     }
     pod_admissions(skb, packet)
+}
+
+#[inline(always)]
+fn arrive(ctx: &TcContext, packet: &Packet, found: &mut Translation) -> i32 {
+    match noted(ctx, pod_arrivals(ctx.skb.skb, packet) as u32) as i32 {
+        deliver::NEEDS_NAT => deliver::reply(ctx, packet, found),
+        verdict => verdict,
+    }
 }
 
 #[inline(never)]

@@ -12,9 +12,9 @@ use crate::conntrack::{self, NEW, REVERSE, Translation, UNTRACKED};
 use crate::drops::shot_unseen;
 use crate::ip::{IP_CHECKSUM, IP_SOURCE, difference};
 use crate::ip6::words;
-use crate::packet::{ICMP_ERROR, LATER_FRAGMENT, Packet};
+use crate::packet::{COMMON, ICMP_ERROR, LATER_FRAGMENT, Packet};
 use crate::tag::Tag;
-use crate::{alias, ip6};
+use crate::{alias, frame, ip6};
 use icmp::Quoted;
 
 /// Offsets in the transport headers.
@@ -71,6 +71,39 @@ pub(crate) extern "C" fn rewrite(skb: *mut __sk_buff, packet: &Packet, found: &T
     shot_unseen(Reason::Unwritable)
 }
 
+/// [`rewrite`] for the programs that may write [in place](frame).
+#[inline(always)]
+pub(crate) fn rewrite_in_place(skb: *mut __sk_buff, packet: &Packet, found: &Translation) -> i32 {
+    if packet.is(COMMON) {
+        rewrite_common(skb, packet, found)
+    } else {
+        rewrite(skb, packet, found)
+    }
+}
+
+/// The same for a [`COMMON`] packet.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn rewrite_common(
+    skb: *mut __sk_buff,
+    packet: &Packet,
+    found: &Translation,
+) -> i32 {
+    let ctx = &TcContext::new(skb);
+    if let (Some(packet), Some(Translation { key, flow })) = (checked(packet), checked(found))
+        && let Some(headers) = frame::headers(ctx)
+    {
+        let addresses = address_difference(key, flow);
+        headers.amend(addresses);
+        (headers.ip.source, headers.ip.destination) = (flow.source, flow.destination);
+        headers.ports = [flow.source_port, flow.destination_port];
+        if amend_transport(ctx, packet, addresses, key, flow).is_ok() {
+            return TC_ACT_UNSPEC;
+        }
+    }
+    shot_unseen(Reason::Unwritable)
+}
+
 /// Replaces the addresses and ports of `key` with those of `flow` and updates the checksums, also offloaded ones.
 /// `packet` still describes the old headers afterwards.
 #[inline(always)]
@@ -78,20 +111,39 @@ fn translate(ctx: &TcContext, packet: &Packet, key: &FlowKey, flow: &Flow) -> Re
     let addresses = if packet.is_ipv6() {
         let addresses = readdress6(ctx, packet, flow)?;
         keep_sum(ctx, addresses);
-        u64::from(addresses)
+        addresses
     } else {
-        let addresses = u64::from(difference([
-            (key.source, flow.source),
-            (key.destination, flow.destination),
-        ]));
-        ctx.l3_csum_replace(packet.ip() + IP_CHECKSUM, 0, addresses, 0)?;
+        let addresses = address_difference(key, flow);
+        ctx.l3_csum_replace(packet.ip() + IP_CHECKSUM, 0, addresses.into(), 0)?;
         ctx.store(packet.ip() + IP_SOURCE, &[flow.source, flow.destination], 0)?;
         addresses
     };
     if packet.is(LATER_FRAGMENT) {
         return Ok(());
     }
-    let start = packet.transport();
+    amend_transport(ctx, packet, addresses, key, flow)?;
+    let ports = [flow.source_port, flow.destination_port];
+    ctx.store(packet.transport(), &ports, 0)
+}
+
+#[inline(always)]
+fn address_difference(key: &FlowKey, flow: &Flow) -> u32 {
+    difference([
+        (key.source, flow.source),
+        (key.destination, flow.destination),
+    ])
+}
+
+/// Updates the TCP or UDP checksum, given the [`difference`] of the addresses. Only the kernel knows whether the checksum
+/// is offloaded, and then covers only the addresses so far.
+#[inline(always)]
+fn amend_transport(
+    ctx: &TcContext,
+    packet: &Packet,
+    addresses: u32,
+    key: &FlowKey,
+    flow: &Flow,
+) -> Result<(), i64> {
     let checksum = checksum_offset(packet);
     let mangled = if packet.is_tcp() {
         0
@@ -100,16 +152,14 @@ fn translate(ctx: &TcContext, packet: &Packet, key: &FlowKey, flow: &Flow) -> Re
         u64::from(BPF_F_MARK_MANGLED_0)
     };
     let flags = mangled | u64::from(BPF_F_PSEUDO_HDR);
-    ctx.l4_csum_replace(checksum, 0, addresses, flags)?;
-    let ports = difference([
-        (u32::from(key.source_port), u32::from(flow.source_port)),
-        (
-            u32::from(key.destination_port),
-            u32::from(flow.destination_port),
-        ),
-    ]);
-    ctx.l4_csum_replace(checksum, 0, u64::from(ports), mangled)?;
-    ctx.store(start, &[flow.source_port, flow.destination_port], 0)
+    ctx.l4_csum_replace(checksum, 0, addresses.into(), flags)?;
+    let word = |source: u16, destination: u16| u32::from(source) | u32::from(destination) << 16;
+    let before = word(key.source_port, key.destination_port);
+    let after = word(flow.source_port, flow.destination_port);
+    if before == after {
+        return Ok(());
+    }
+    ctx.l4_csum_replace(checksum, 0, difference([(before, after)]).into(), mangled)
 }
 
 /// The offset of the TCP or UDP checksum in the frame.

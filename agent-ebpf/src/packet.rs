@@ -12,6 +12,7 @@ use pintle_ebpf_abi::link::{ETHERNET, PLAIN};
 use crate::alias::{self, NOBODY};
 use crate::argument::checked;
 use crate::cidr::{self, CLUSTER_IPS, CLUSTER_IPS_6, POD_IPS, POD_IPS_6, contains, contains_6};
+use crate::frame::{self, IP, TRANSPORT};
 use crate::ip::{
     self, ETH_P_IP, ETHER_TYPE, IPPROTO_ICMP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, MORE, OFFSET,
     ether_type,
@@ -128,7 +129,12 @@ extern "C" fn read_sequence(skb: *mut __sk_buff, packet: &Packet) -> u64 {
     let Some(packet) = checked(packet) else {
         return 0;
     };
-    let Ok(words) = ctx.load::<[u32; 3]>(packet.transport() + size_of::<[u16; 2]>()) else {
+    let words = if packet.is(COMMON) {
+        frame::tcp_numbers(&ctx)
+    } else {
+        ctx.load(packet.transport() + size_of::<[u16; 2]>()).ok()
+    };
+    let Some(words) = words else {
         return 0;
     };
     let [mut sequence, ack, rest] = words.map(u32::from_be);
@@ -246,12 +252,8 @@ impl Packet {
 
     /// Parses valid, unfragmented TCP or UDP over IPv4 and Ethernet without a helper call. Returns false for other
     /// packets, and for those with IP options or with headers outside the linear data.
-    ///
-    /// Writes still use helpers: a program with one direct write makes the kernel copy the head of each cloned packet.
     #[inline(always)]
     fn parse_common(&mut self, ctx: &TcContext, link: u32) -> bool {
-        const IP: usize = ETHERNET as usize;
-        const TRANSPORT: usize = IP + size_of::<ip::Header>();
         let data = ctx.data();
         if link & ETHERNET == 0
             || ether_type(ctx) != ETH_P_IP

@@ -15,7 +15,7 @@ use pintle_ebpf_abi::{FlowKey, LIMITED, OVERLAY_PORT, Reason};
 
 use crate::argument::checked;
 use crate::conntrack::{self, OF_OTHERS};
-use crate::deliver::enter;
+use crate::deliver::{NEEDS_NAT, enter};
 use crate::drops::{addresses, shot, shot_unseen};
 use crate::ip::{ETHER_TYPE, IPPROTO_UDP, ether_type};
 use crate::packet::{COMMON, HAS_ADDRESSES, IPV4, LINK_LOCAL, Packet, is_forwarded};
@@ -95,8 +95,14 @@ pub(crate) fn egress(ctx: &TcContext, packet: &Packet) -> i32 {
             MAY_BE_REPLY
         };
     };
-    let is_straight = pod.flags & LIMITED == 0 && !ports::may_be_reply(packet);
-    enter(ctx, pod, is_straight)
+    if pod.flags & LIMITED != 0 {
+        return enter(ctx, pod, false);
+    }
+    let may_be_reply = ports::may_be_reply(packet);
+    if may_be_reply && packet.is(COMMON) {
+        return NEEDS_NAT;
+    }
+    enter(ctx, pod, !may_be_reply)
 }
 
 /// Whether a packet is for where nodes take packets of pods out of others. A node takes them from

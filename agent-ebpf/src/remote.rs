@@ -20,7 +20,7 @@ use pintle_ebpf_abi::LIMITED;
 use pintle_ebpf_abi::link::{KERNEL, WIREGUARD};
 
 use crate::exit::{Exit, hop};
-use crate::packet::{FRAGMENT, FROM_POD, ICMP_ERROR, Packet, TO_POD, is_elsewhere};
+use crate::packet::{COMMON, FRAGMENT, FROM_POD, ICMP_ERROR, Packet, TO_POD, is_elsewhere};
 use crate::policy::{is_isolated, node};
 use crate::{deliver, maps, ports};
 
@@ -46,9 +46,15 @@ pub(crate) fn arrive(ctx: &TcContext, packet: &Packet) -> i32 {
         // The kernel drops what comes in under such a name, and policies rely on that.
         return TC_ACT_OK;
     }
-    // On the host side are its limits, its policies, and what translates answers.
-    let is_straight = pod.flags & LIMITED == 0 && !is_isolated && !ports::may_be_reply(packet);
-    deliver::from_link(ctx, packet, pod, is_straight)
+    // The host side has its limits and its policies.
+    if pod.flags & LIMITED != 0 || is_isolated {
+        return deliver::from_link(ctx, packet, pod, false);
+    }
+    let may_be_reply = ports::may_be_reply(packet);
+    if may_be_reply && packet.is(COMMON) {
+        return deliver::NEEDS_NAT;
+    }
+    deliver::from_link(ctx, packet, pod, !may_be_reply)
 }
 
 /// Whether an address is this node's, or a pod's of this node.

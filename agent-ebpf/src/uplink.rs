@@ -108,7 +108,7 @@ extern "C" fn forward_request(skb: *mut __sk_buff, packet: &Packet, found: &Tran
     if exit >= TOO_BIG {
         return exit;
     }
-    if flow.flags & UNTOUCHED == 0 && nat::rewrite(skb, packet, found) == TC_ACT_SHOT {
+    if flow.flags & UNTOUCHED == 0 && nat::rewrite_in_place(skb, packet, found) == TC_ACT_SHOT {
         return TC_ACT_SHOT;
     }
     dispatch(ctx, packet, flow, exit)
@@ -219,7 +219,7 @@ extern "C" fn forward_reply(skb: *mut __sk_buff, packet: &Packet, found: &Transl
         return TC_ACT_OK;
     }
     send_back(&TcContext::new(skb), flow, packet.length, || {
-        nat::rewrite(skb, packet, found)
+        nat::rewrite_in_place(skb, packet, found)
     })
 }
 

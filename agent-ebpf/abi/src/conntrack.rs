@@ -126,12 +126,10 @@ pub const fn follow(flags: u32, end: u32) -> u32 {
     }
 }
 
-/// Whether a packet needs no look at the other direction, given the seconds that its entry has left.
+/// Whether a TCP segment needs no look at the other direction, given the seconds that its entry has left.
 #[inline]
-pub const fn is_steady(flags: u32, is_tcp: bool, control: u8, left: u32) -> bool {
-    let timeout = if !is_tcp {
-        UDP_STREAM_TIMEOUT
-    } else if flags & UNTOUCHED == 0 {
+pub const fn is_steady(flags: u32, control: u8, left: u32) -> bool {
+    let timeout = if flags & UNTOUCHED == 0 {
         TCP_TIMEOUT
     } else {
         PARTIAL_TIMEOUT
@@ -181,6 +179,15 @@ impl Pair {
         } else {
             UDP_STREAM_TIMEOUT
         }
+    }
+
+    /// Whether a datagram in this second changes nothing, given the seconds that its entry has left. An answered flow that
+    /// is still [`EVICTABLE`] has found no room, and tries again.
+    #[inline]
+    pub const fn is_udp_steady(self, now: u32, left: u32) -> bool {
+        self.own & OPENING == 0
+            && (self.own & EVICTABLE == 0 || self.other & OPENING != 0)
+            && left >= self.udp_timeout(now)
     }
 
     /// The state after a segment. The endpoints decide what they accept, so a segment that fails a check here still passes.

@@ -61,14 +61,7 @@ extern "C" fn push_ticket(key: &FlowKey, flags: u32, expires: u32, other: u32) -
     if phase == Phase::Closed {
         recent::note_closed(key);
     }
-    let ring = if flags & OF_POD != 0 {
-        OF_PODS
-    } else if phase == Phase::Unanswered {
-        UNANSWERED
-    } else {
-        CLOSED
-    };
-    let Some(ticket) = next(ring) else {
+    let Some(ticket) = next(ring(flags, phase)) else {
         return 0;
     };
     if ticket.flags != 0 {
@@ -78,14 +71,61 @@ extern "C" fn push_ticket(key: &FlowKey, flags: u32, expires: u32, other: u32) -
     0
 }
 
+/// Voids the ticket of a record that has just been established, if it is among this CPU's last ones. They are still in
+/// its cache, whereas a lap later the record's lookup would miss it. A global function too.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(super) extern "C" fn void_ticket(key: &FlowKey, flags: u32) -> u32 {
+    let ring = ring(flags, Phase::Unanswered);
+    let (Some(key), Some(position)) = (checked(key), POSITIONS.get_ptr_mut(ring)) else {
+        return 0;
+    };
+    let (first, size) = extent(ring);
+    // SAFETY: this CPU's value is not used elsewhere while the program runs.
+    let Some(next) = unsafe { *position }.checked_rem(size) else {
+        return 0;
+    };
+    for newer in 0..BATCH as u32 {
+        let slot = (next as u32).checked_sub(newer + 1);
+        let Some(ticket) = slot.and_then(|slot| EVICTIONS.get_ptr_mut(first + slot)) else {
+            break;
+        };
+        // SAFETY: the elements of an array are always there. Another CPU writes this one only after a whole lap.
+        let ticket = unsafe { &mut *ticket };
+        if ticket.key == *key {
+            ticket.flags = 0;
+            break;
+        }
+    }
+    0
+}
+
 #[inline(always)]
-fn next<'a>(ring: u32) -> Option<&'a mut Ticket> {
+fn ring(flags: u32, phase: Phase) -> u32 {
+    if flags & OF_POD != 0 {
+        OF_PODS
+    } else if phase == Phase::Unanswered {
+        UNANSWERED
+    } else {
+        CLOSED
+    }
+}
+
+/// A ring's first slot, and its size.
+#[inline(always)]
+fn extent(ring: u32) -> (u32, u64) {
     let part = maps::conntrack_setting(PART_SIZE);
-    let size = u64::from(if ring == UNANSWERED {
+    let size = if ring == UNANSWERED {
         (QUEUE_PARTS - UNANSWERED) * part
     } else {
         part
-    });
+    };
+    (ring * part, size.into())
+}
+
+#[inline(always)]
+fn next<'a>(ring: u32) -> Option<&'a mut Ticket> {
+    let (first, size) = extent(ring);
     let head = HEADS.get_ptr_mut(ring)?;
     // SAFETY: this CPU's value is not used elsewhere while the program runs.
     let position = unsafe { &mut *POSITIONS.get_ptr_mut(ring)? };
@@ -103,7 +143,7 @@ fn next<'a>(ring: u32) -> Option<&'a mut Ticket> {
             }
         }
     }
-    let slot = ring * part + position.checked_rem(size)? as u32;
+    let slot = first + position.checked_rem(size)? as u32;
     *position += 1;
     // SAFETY: the slot is in this CPU's batch.
     Some(unsafe { &mut *EVICTIONS.get_ptr_mut(slot)? })

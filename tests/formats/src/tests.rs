@@ -199,7 +199,7 @@ fn samples_of_the_connection_flags() {
         writeln!(written, "{name} {bits:08x}").unwrap();
     }
     let describe = |pair: Pair| {
-        let is_steady = conntrack::is_steady(pair.own, true, conntrack::ACK, u32::MAX);
+        let is_steady = conntrack::is_steady(pair.own, conntrack::ACK, u32::MAX);
         let timeouts = [pair.tcp_timeout(), pair.udp_timeout(0), pair.udp_timeout(9)];
         format!(
             "{:08x} {:08x} {:?} {timeouts:?} {is_steady}",

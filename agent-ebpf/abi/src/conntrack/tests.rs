@@ -94,3 +94,29 @@ fn a_record_follows_endpoints_that_reopen_its_tuple() {
         assert_eq!(peers.send(side, RST, 0).phase(), Phase::Closed);
     });
 }
+
+#[test]
+fn a_udp_flow_is_updated_once_a_second_unless_its_state_changes() {
+    const BEGAN: u32 = 1_000;
+    let flags = CURRENT | BEGAN << LAST;
+    let pair = |own, other| Pair {
+        own: flags | own,
+        other: flags | other,
+    };
+    let one_way = pair(EVICTABLE, EVICTABLE | REPLY | OPENING);
+    for (flow, age, timeout) in [
+        (one_way, 0, UDP_TIMEOUT),
+        (one_way, 500, UDP_TIMEOUT),
+        (pair(0, REPLY), 1, UDP_TIMEOUT),
+        (pair(REPLY, 0), 1, UDP_TIMEOUT),
+        (pair(0, REPLY), 2, UDP_STREAM_TIMEOUT),
+    ] {
+        assert!(flow.is_udp_steady(BEGAN + age, timeout), "{flow:?}");
+        assert!(!flow.is_udp_steady(BEGAN + age, timeout - 1), "{flow:?}");
+    }
+    let first_reply = pair(EVICTABLE | REPLY | OPENING, EVICTABLE);
+    let without_room = pair(EVICTABLE, EVICTABLE | REPLY);
+    for flow in [first_reply, without_room] {
+        assert!(!flow.is_udp_steady(BEGAN, u32::MAX), "{flow:?}");
+    }
+}
