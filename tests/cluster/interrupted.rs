@@ -30,7 +30,7 @@ fn interrupt(node: &Path, bystander: &Machine, signal: Signal, is_for_group: boo
     let mut xtask = Command::new("env")
         .arg("--default-signal")
         .arg(tools::target_dir().join("debug/xtask"))
-        .args(["bench", "node-failure", "--pintle"])
+        .args(["bench", "failover", "--parts", "evictions", "--pintle"])
         .arg(node)
         .env_remove(ledger::VARIABLE)
         .env("TMPDIR", temporary.path())

@@ -2,10 +2,10 @@
 //! one summary line, and fails when a figure misses what it must be.
 
 pub(crate) mod api;
-pub(crate) mod bgp;
 pub(crate) mod churn;
 pub(crate) mod compare;
 pub(crate) mod failover;
+pub(crate) mod features;
 mod figure;
 pub(crate) mod fleet;
 pub(crate) mod journey;
@@ -19,8 +19,6 @@ pub(crate) mod scale;
 mod stats;
 pub(crate) mod store;
 mod svg;
-pub(crate) mod volume_backup;
-pub(crate) mod volume_move;
 mod watch;
 mod web;
 

@@ -299,12 +299,8 @@ enum Bench {
         #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
         rounds: u8,
     },
-    /// A new claim until its pod runs; CPU per bound claim at 100 and 1 000 claims
-    Storage {
-        /// A binary built before, instead of a fresh release build
-        #[arg(long, value_name = "FILE")]
-        pintle: Option<PathBuf>,
-    },
+    /// Each feature at a usual size and at ten times that, beside stock Kubernetes or the plain tool
+    Features(bench::features::Options),
     /// The store beside etcd 3.5 under the same load: puts, reads, watches, memory, and three
     /// members of each: puts, fail-over
     Store {
@@ -346,7 +342,7 @@ enum Bench {
     /// The clients and servers that `bench net` runs in pods
     #[command(hide = true, subcommand)]
     NetLoad(bench::net::Load),
-    /// Whether a node's memory levels off while its pods come and go
+    /// What a server keeps after objects of many kinds have come and gone: memory, tasks, host resources and keys
     Churn {
         /// A binary built before, instead of a fresh release build
         #[arg(long, value_name = "FILE")]
@@ -358,30 +354,8 @@ enum Bench {
     Failover(bench::failover::Options),
     /// Three servers beside three members of etcd 3.5 under slow disks, delay, narrow links and CPU pauses
     Pressure(bench::pressure::Options),
-    /// The CPU time of a volume's backups and snapshot, beside plain restic and `cp -a`
-    VolumeBackup(bench::volume_backup::Options),
-    /// The downtime of a pod whose built-in volume moves to another node
-    VolumeMove(bench::volume_move::Options),
-    /// From a drain until BIRD and FRR have dropped the node's route
-    Bgp {
-        /// A binary built before, instead of a fresh release build
-        #[arg(long, value_name = "FILE")]
-        pintle: Option<PathBuf>,
-    },
-    /// From a lost machine's last heartbeat to its pods' replacements
-    NodeFailure {
-        /// A binary built before, instead of a fresh release build
-        #[arg(long, value_name = "FILE")]
-        pintle: Option<PathBuf>,
-    },
     /// One node beside stock Kubernetes: start, first page, a rollout, and memory, CPU and disk writes when idle
     Journey(bench::journey::Options),
-    /// Start of a node, the journey of web.yaml, memory and idle CPU
-    Up {
-        /// A binary built before, instead of a fresh release build
-        #[arg(long, value_name = "FILE")]
-        pintle: Option<PathBuf>,
-    },
 }
 
 /// Root of the workspace.
@@ -515,11 +489,8 @@ fn run(task: Task) -> Result<()> {
                 },
         } => bench::runtime::run(&workspace, &binary(&workspace, pintle)?, load, rounds),
         Task::Bench {
-            bench: Bench::Storage { pintle },
-        } => bench::api::storage::run(&workspace, &binary(&workspace, pintle)?),
-        Task::Bench {
-            bench: Bench::Up { pintle },
-        } => bench::journey::alone::run(&workspace, &binary(&workspace, pintle)?),
+            bench: Bench::Features(options),
+        } => bench::features::run(&workspace, options),
         Task::Bench {
             bench:
                 Bench::Store {
@@ -552,18 +523,6 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Pressure(options),
         } => bench::pressure::run(&workspace, options),
-        Task::Bench {
-            bench: Bench::VolumeMove(options),
-        } => bench::volume_move::run(&workspace, options),
-        Task::Bench {
-            bench: Bench::VolumeBackup(options),
-        } => bench::volume_backup::run(&workspace, options),
-        Task::Bench {
-            bench: Bench::Bgp { pintle },
-        } => bench::bgp::run(&workspace, &binary(&workspace, pintle)?),
-        Task::Bench {
-            bench: Bench::NodeFailure { pintle },
-        } => bench::failover::evictions::run(&workspace, &binary(&workspace, pintle)?),
         Task::Bench {
             bench:
                 Bench::Fleet {

@@ -4,9 +4,10 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
 use pintle_lab::{Api, Cluster, Machine, Node, Wait};
 
 use crate::command::quiet;
@@ -114,6 +115,14 @@ impl Single {
         waited.with_context(|| Stock::log(self.machine()))
     }
 
+    /// Restarts Pintle, and returns the time from the new process's start to its `ready`.
+    pub(crate) fn restart(&mut self) -> Result<Duration> {
+        self.node.stop(Signal::SIGTERM)?;
+        let started = Instant::now();
+        self.node.start(None)?;
+        Ok(started.elapsed())
+    }
+
     /// Imports images, and completes the cluster with its DNS.
     pub(crate) fn equip(&self, archives: &[PathBuf]) -> Result<()> {
         let Some(stock) = &self.stock else {
@@ -150,7 +159,8 @@ impl Single {
         Ok(kubectl)
     }
 
-    fn kubeconfig(&self) -> Result<PathBuf> {
+    /// The administrator's kubeconfig.
+    pub(crate) fn kubeconfig(&self) -> Result<PathBuf> {
         ensure!(self.node.daemon.is_some(), "the node is not started");
         Ok(self
             .stock

@@ -17,7 +17,7 @@ measure() { # SETTING
     sleep 15
     report "$1: empty node" "$(server)"
 
-    # As `cargo xtask bench up`: the demo, a restart, and an idle period.
+    # As `cargo xtask bench journey --alone`: the demo, a restart, and an idle period.
     check images-import pintle image import images/{nginx-1.27,busybox-1.36}.tar
     check demo-is-created create tests/manifests/web.yaml
     check demo-starts kubectl rollout status deployment/web-api --timeout=200s

@@ -11,7 +11,6 @@ pub(super) mod paired;
 pub(crate) mod pods;
 pub(crate) mod scheduler;
 mod server;
-pub(crate) mod storage;
 
 use std::path::Path;
 use std::process::Command;

@@ -6,7 +6,7 @@
 mod backends;
 mod client;
 mod cluster;
-pub(crate) mod evictions;
+mod evictions;
 mod fenced;
 mod keepalived;
 
@@ -48,7 +48,7 @@ enum Part {
     Backends,
     /// It runs a StatefulSet's pod, and is fenced
     Fenced,
-    /// It runs a Deployment's pods, which are evicted after the grace period; also `bench node-failure`
+    /// It runs a Deployment's pods, which are evicted after the grace period
     Evictions,
 }
 
@@ -112,16 +112,13 @@ fn cut_power(cluster: &Cluster, at: usize) -> Result<Instant> {
 /// Measures and reports.
 pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     crate::cluster::need_root()?;
-    setup::require(&[
-        ("ip", "iproute2"),
-        ("busybox", "busybox-static"),
-        ("keepalived", "keepalived"),
-    ])?;
+    setup::require(&[("ip", "iproute2")])?;
     crate::peers::kubectl(workspace)?;
     let tools = Tools::new(workspace, &crate::binary(workspace, options.pintle)?)?;
     let has = |part| options.parts.is_empty() || options.parts.contains(&part);
     let mut all = Vec::new();
     if has(Part::Addresses) {
+        setup::require(&[("busybox", "busybox-static"), ("keepalived", "keepalived")])?;
         all.extend(addresses(&tools, options.rounds)?);
     }
     if has(Part::Backends) {

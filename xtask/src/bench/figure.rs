@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::stats::{Average, Ratio, number, quotients};
 
 /// The unit of a figure whose samples are per-round ratios.
-const RATIO: &str = "×";
+pub(super) const RATIO: &str = "×";
 
 /// One measured figure. Its target `aim` and its limit `must` are upper bounds.
 pub(super) struct Figure {
@@ -163,6 +163,11 @@ pub(super) fn report(workspace: &Path, name: &str, figures: &[Figure]) -> Result
     for figure in figures {
         println!("{:width$}  {figure}", figure.name);
     }
+    conclude(workspace, name, figures)
+}
+
+/// Stores the figures, and prints how many limits they meet. The error names every missed limit.
+pub(super) fn conclude(workspace: &Path, name: &str, figures: &[Figure]) -> Result<()> {
     let rows = figures.iter().map(|it| {
         json!({
             "name": it.name, "unit": it.unit, "value": it.value(), "interval": it.ratio().map(|it| it.interval),

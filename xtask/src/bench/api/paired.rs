@@ -8,8 +8,9 @@ use anyhow::Result;
 
 use super::loads::{self, ROWS, Size};
 use super::server::Server;
-use super::storage::{import_busybox, start};
 use super::{FULL, QUICK, pods, scheduler};
+use crate::bench::journey::footprint;
+use crate::bench::journey::maps::Bpftool;
 use crate::bench::memory::{anonymous_mib, pss_mib};
 use crate::bench::place::Place;
 use crate::bench::round::Better::{Higher, Lower};
@@ -53,12 +54,18 @@ fn on_pair(
 }
 
 pub(in crate::bench) fn memory(workspace: &Path, round: &mut Round) -> Result<()> {
+    let bpftool = Bpftool::install(workspace)?;
     on_pair(workspace, round, "", |round, sides| {
-        let metrics = [("PSS (MiB)", Lower), ("anonymous memory (MiB)", Lower)];
+        let metrics = [
+            ("PSS (MiB)", Lower),
+            ("anonymous memory (MiB)", Lower),
+            ("all processes and BPF maps (MiB)", Lower),
+        ];
         round.measure("idle node", metrics, 1, |at, _| {
             Ok([
                 pss_mib(sides[at].process)?,
                 anonymous_mib(sides[at].process)?,
+                footprint::memory(&bpftool, &sides[at].place.node().machine)?,
             ])
         })
     })
@@ -67,16 +74,13 @@ pub(in crate::bench) fn memory(workspace: &Path, round: &mut Round) -> Result<()
 pub(in crate::bench) fn pods(workspace: &Path, round: &mut Round) -> Result<()> {
     on_pair(workspace, round, "", |round, sides| {
         for side in sides {
-            import_busybox(workspace, side.place)?;
-            start(&side.server, "warm-up", false)?;
+            pods::import_busybox(workspace, side.place)?;
+            pods::start(&side.server, "warm-up")?;
         }
         let time = ("until Running (ms)", Lower);
         round.measure("one pod", [time], 11, |at, repetition| {
-            Ok([start(
-                &sides[at].server,
-                &format!("one-{repetition}"),
-                false,
-            )?])
+            let name = format!("one-{repetition}");
+            Ok([pods::start(&sides[at].server, &name)?])
         })?;
         let count = if round.quick { 3 } else { 15 };
         let metrics = [time, ("CPU per pod (ms)", Lower)];

@@ -1,16 +1,15 @@
 //! From a machine's last heartbeat to the replacement of its pods, which do not tolerate a lost node.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use pintle_lab::{Cluster, Node};
 use serde_json::Value;
 
+use crate::bench::Figure;
 use crate::bench::watch::Watches;
 use crate::bench::web::Tools;
-use crate::bench::{Figure, report};
 use crate::objects::{items, name, ready};
 
 /// How long the control plane waits for a heartbeat. Nodes send one every ten seconds.
@@ -37,14 +36,6 @@ const MANIFEST: &str = r#"{"apiVersion": "apps/v1", "kind": "Deployment", "metad
       {"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0},
       {"key": "node.kubernetes.io/not-ready", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0}],
     "containers": [{"name": "main", "image": "busybox:1.36", "command": ["sleep", "infinity"]}]}}}}"#;
-
-/// `cargo xtask bench node-failure`.
-pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
-    crate::cluster::need_root()?;
-    crate::peers::kubectl(workspace)?;
-    let figures = figures(&Tools::new(workspace, pintle)?)?;
-    report(workspace, "node-failure", &figures)
-}
 
 /// Two of three workers are lost, one after the other.
 pub(super) fn figures(tools: &Tools) -> Result<Vec<Figure>> {

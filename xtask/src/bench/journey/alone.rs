@@ -58,7 +58,7 @@ pub(in crate::bench) fn start(workspace: &Path, pintle: &Path) -> Result<(Node, 
 }
 
 /// Measures everything and reports.
-pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
+pub(super) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
     setup::run_setup(workspace)?;
     let archives = images::run(workspace)?;
     let manifest = workspace.join("tests/manifests/web.yaml");
