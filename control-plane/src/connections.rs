@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pintle_http::ReadAhead;
 use pintle_http::anonymous::{Account, Budget};
 use rustix::process::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
@@ -24,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::io::InspectReader;
+
 use tokio_util::sync::CancellationToken;
 
 /// Finds vanished peers of HTTP/1.1 watches and upgraded streams, which have no pings.
@@ -140,8 +141,8 @@ impl Connections {
             tokio::task::yield_now().await;
         }
         let owner = connection.clone();
-        let stream = InspectReader::new(unsent::Socket::new(stream), move |_bytes: &[u8]| {
-            let _ = &owner;
+        let stream = ReadAhead::new(unsent::Socket::new(stream), move || {
+            owner.is_authenticated()
         });
         (stream, peer, connection)
     }

@@ -47,6 +47,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_mins(5);
 /// Bytes of one response that HTTP/2 buffers. A node's responses wait behind that much of a delta.
 const SEND_BUFFER: usize = 64 << 10;
+/// Bytes that TLS takes for one write. With rustls's 64 KiB, the headers around that much output need a second write.
+const TLS_BUFFER: usize = 65 << 10;
 const REVOKED_NODE: &str = "a CA rotation has revoked this certificate; to rejoin with the node's pods and volumes, delete DATA_DIR/agent/cluster.json and start the agent with --join, a new --token and the same --node-name";
 const BACKLOG: i32 = 1024;
 /// Requests at one time on one connection.
@@ -163,7 +165,7 @@ async fn connection(
     let received = Progress::default();
     let stream = Metered::new(stream, received.clone());
     let handshake = received.timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
-    let (stream, credential) = match handshake.await {
+    let (mut stream, credential) = match handshake.await {
         Ok(Ok(accepted)) => accepted,
         Ok(Err(error)) => {
             tracing::debug!(%error, "TLS handshake failed");
@@ -171,6 +173,7 @@ async fn connection(
         }
         Err(_) => return,
     };
+    stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER));
     let is_revoked = matches!(credential, Credential::Revoked);
     let certificate = credential.valid();
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::uri::Authority;
+use pintle_http::{BATCH_BYTES, ReadAhead};
 use pintle_progress::{Metered, Progress, Stalled};
 use rustls::crypto::CryptoProvider;
 use rustls_pki_types::pem::PemObject;
@@ -170,9 +171,10 @@ async fn dial(
             let tcp = tcp.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
             tcp.set_nodelay(true)?;
             SockRef::from(&tcp).set_tcp_notsent_lowat(UNSENT_BYTES)?;
-            let tcp = Metered::new(tcp, received.clone());
+            let tcp = Metered::new(ReadAhead::new(tcp, || true), received.clone());
             let handshake = TlsConnector::from(config).connect(name, tcp);
-            let tls = received.timeout(tls_timeout, handshake).await??;
+            let mut tls = received.timeout(tls_timeout, handshake).await??;
+            tls.get_mut().1.set_buffer_limit(Some(BATCH_BYTES));
             Ok::<_, Box<dyn Error + Send + Sync>>(tls)
         }
     };

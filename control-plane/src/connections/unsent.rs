@@ -6,61 +6,32 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use pintle_http::pace::Pace;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 const SLOW_LIMIT: u32 = 64 << 10;
 const FAST_LIMIT: u32 = 1 << 20;
-/// A link is fast while it takes this much within [`WINDOW`], which is about 100 Mbit/s.
-const FAST_BYTES: usize = 256 << 10;
-const WINDOW: Duration = Duration::from_millis(20);
-
-/// What a socket has accepted recently.
-#[derive(Debug)]
-struct Pace {
-    since: Instant,
-    bytes: usize,
-    limit: u32,
-}
-
-impl Pace {
-    fn new(now: Instant) -> Self {
-        Self {
-            since: now,
-            bytes: 0,
-            limit: SLOW_LIMIT,
-        }
-    }
-
-    /// The limit for a write at `now`, if it differs. After a pause it is the low one.
-    fn change(&mut self, now: Instant) -> Option<u32> {
-        let limit = if now.duration_since(self.since) >= WINDOW {
-            SLOW_LIMIT
-        } else if self.bytes >= FAST_BYTES {
-            FAST_LIMIT
-        } else {
-            return None;
-        };
-        (self.since, self.bytes) = (now, 0);
-        (std::mem::replace(&mut self.limit, limit) != limit).then_some(limit)
-    }
-}
 
 /// A socket whose limit follows its writes.
 #[derive(Debug)]
 pub(super) struct Socket {
     stream: TcpStream,
     pace: Pace,
+    limit: u32,
 }
 
 impl Socket {
     pub(super) fn new(stream: TcpStream) -> Self {
         set_limit(&stream, SLOW_LIMIT);
-        let pace = Pace::new(Instant::now());
-        Self { stream, pace }
+        Self {
+            stream,
+            pace: Pace::new(Instant::now()),
+            limit: SLOW_LIMIT,
+        }
     }
 }
 
@@ -94,11 +65,13 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if let Some(limit) = self.pace.change(Instant::now()) {
+        let is_fast = self.pace.is_fast(Instant::now());
+        let limit = if is_fast { FAST_LIMIT } else { SLOW_LIMIT };
+        if std::mem::replace(&mut self.limit, limit) != limit {
             set_limit(&self.stream, limit);
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, bufs))?;
-        self.pace.bytes += written;
+        self.pace.accepted(written);
         Poll::Ready(Ok(written))
     }
 
@@ -112,30 +85,5 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_link_that_is_fast_now_has_the_high_limit() {
-        let mut now = Instant::now();
-        let mut pace = Pace::new(now);
-        let mut changes = |writes: usize, pause_ms: u64| {
-            let write = |_| {
-                now += Duration::from_millis(pause_ms);
-                let change = pace.change(now);
-                pace.bytes += 64 << 10;
-                change
-            };
-            (0..writes).filter_map(write).collect::<Vec<_>>()
-        };
-        assert!(changes(100, 10).is_empty(), "50 Mbit/s");
-        assert_eq!(changes(100, 1), [FAST_LIMIT]);
-        assert_eq!(changes(1, 1000), [SLOW_LIMIT], "before the first write");
-        assert_eq!(changes(100, 1), [FAST_LIMIT]);
-        assert_eq!(changes(100, 10), [SLOW_LIMIT]);
     }
 }

@@ -5,6 +5,7 @@
 
 // Layer: streams
 pub mod limits;
+pub mod pace;
 mod stream;
 
 // Layer: connections
@@ -15,7 +16,7 @@ pub mod server;
 // Layer: listeners
 pub mod listener;
 
-pub use stream::Stream;
+pub use stream::{BATCH_BYTES, ReadAhead, Stream};
 
 #[cfg(test)]
 mod tests;
