@@ -30,7 +30,7 @@ use pintle_kube_types::status::Status;
 use pintle_macros::async_trait;
 use pintle_progress::Reachability;
 use pintle_proto::node::open_stream::Target;
-pub use pintle_streaming::NodeStream;
+pub use pintle_streaming::{FRAMES, NodeStream};
 use pintle_streaming::{failure_of, truncated, upgrade, websocket};
 
 pub use metrics::{node_status, page, rehearse};

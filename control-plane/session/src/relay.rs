@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use pintle_api::stream::NodeStream;
+use pintle_api::stream::{FRAMES, NodeStream};
 use pintle_progress::Latency;
 use pintle_proto::MAX_MESSAGE_BYTES;
 use pintle_proto::node::node_relay_client::NodeRelayClient;
@@ -38,7 +38,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use super::streams::{FRAMES, OpenError, pass_on};
+use super::streams::{OpenError, pass_on};
 
 /// How long connecting to a server may take, unless it has recently been slow; the others are asked meanwhile.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);

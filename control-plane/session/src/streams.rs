@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pintle_api::stream::NodeStream;
+use pintle_api::stream::{FRAMES, NodeStream};
 use pintle_kube_types::status::Status as ApiStatus;
 use pintle_progress::Progress;
 use pintle_proto::node::StreamFrame;
@@ -22,8 +22,6 @@ use tonic::{Status, Streaming};
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for one that keeps sending requests.
 const MAX_OPEN_TIME: Duration = Duration::from_secs(30);
-/// Frames in flight per direction; a slow reader stops the writer, not the server.
-pub(super) const FRAMES: usize = 16;
 
 /// Why there is no stream to a node.
 #[derive(Debug, thiserror::Error)]

@@ -25,7 +25,10 @@ const MAX_FRAME: usize = 32 << 20;
 
 /// The limits of a WebSocket that carries input.
 pub(crate) fn websocket_limits() -> WebSocketConfig {
-    WebSocketConfig::default().max_frame_size(Some(MAX_FRAME))
+    // tungstenite clears its whole buffer before each attempt to read, and a read yields one TLS record.
+    WebSocketConfig::default()
+        .read_buffer_size(CHUNK)
+        .max_frame_size(Some(MAX_FRAME))
 }
 
 /// An upgraded connection.

@@ -6,8 +6,10 @@ use pintle_proto::node::stream_frame::Frame;
 use pintle_proto::node::{Channel, StreamData, StreamFrame};
 use tokio::sync::mpsc;
 
-/// Maximum number of frames in flight to the server.
-const FRAMES: usize = 16;
+/// The most output in one frame: what a pipe holds. Each frame costs wakeups and system calls on every hop.
+pub const FRAME_BYTES: usize = 64 << 10;
+/// Frames in a queue of one stream and direction. A slow reader then stops the writer.
+pub const FRAMES: usize = 8;
 
 /// The two directions of one stream to a node's agent.
 #[derive(Debug)]

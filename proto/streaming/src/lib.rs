@@ -17,6 +17,6 @@ pub mod upgrade;
 pub mod websocket;
 
 pub use channels::Connection;
-pub use frames::{Hangup, NodeStream, Sender, failure_of, truncated};
+pub use frames::{FRAME_BYTES, FRAMES, Hangup, NodeStream, Sender, failure_of, truncated};
 pub use outcome::Outcome;
 pub use pintle_kube_types::Status;

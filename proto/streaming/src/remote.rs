@@ -224,10 +224,14 @@ async fn to_client(
     let (mut pong_at, mut since_pong) = (Instant::now() + PONG_INTERVAL, 0);
     loop {
         if since_pong >= PONG_BYTES || pong_at <= Instant::now() {
-            if sink.send(Message::Pong(Bytes::new())).await.is_err() {
+            if sink.feed(Message::Pong(Bytes::new())).await.is_err() {
                 return;
             }
             (pong_at, since_pong) = (Instant::now() + PONG_INTERVAL, 0);
+        }
+        // Frames that are waiting share a write.
+        if frames.is_empty() && sink.flush().await.is_err() {
+            return;
         }
         let frame = match tokio::time::timeout_at(pong_at, frames.recv()).await {
             Ok(Some(frame)) => frame,
@@ -246,7 +250,7 @@ async fn to_client(
             _ => continue,
         };
         since_pong += message.len();
-        if sink.send(message).await.is_err() {
+        if sink.feed(message).await.is_err() {
             return;
         }
     }

@@ -14,9 +14,10 @@ use bytes::Bytes;
 use futures_util::{Sink, SinkExt as _, Stream, StreamExt as _};
 use tokio::sync::mpsc;
 
+use crate::frames::{FRAME_BYTES, FRAMES};
 use frame::{Decoder, Encoder, Frame};
 
-/// Frames waiting per stream and for the connection.
+/// Frames waiting per stream.
 const QUEUE: usize = 16;
 /// Streams open at once on one connection.
 const MAX_STREAMS: usize = 1024;
@@ -24,8 +25,7 @@ const MAX_STREAMS: usize = 1024;
 const KNOWN_HEADERS: [&str; 3] = ["streamtype", "port", "requestid"];
 /// Their longest value.
 const MAX_VALUE: usize = 16 << 10;
-/// Longest data frame that is sent.
-const CHUNK: usize = 32 * 1024;
+
 const INVALID_STREAM: u32 = 2;
 const REFUSED_STREAM: u32 = 3;
 
@@ -65,7 +65,7 @@ impl SpdyWriter {
     /// Sends bytes.
     pub(crate) async fn send(&self, mut data: Bytes) -> Result<(), Closed> {
         while !data.is_empty() {
-            let piece = data.split_to(data.len().min(CHUNK));
+            let piece = data.split_to(data.len().min(FRAME_BYTES));
             self.frame(piece, false).await?;
         }
         Ok(())
@@ -95,7 +95,7 @@ where
     R: Stream<Item = io::Result<Bytes>>,
     W: Sink<Bytes>,
 {
-    let (frames, outgoing) = mpsc::channel(QUEUE);
+    let (frames, outgoing) = mpsc::channel(FRAMES);
     let mut reading = std::pin::pin!(read(source, frames, accepted));
     let mut writing = std::pin::pin!(write(sink, outgoing));
     tokio::select! {
@@ -122,7 +122,11 @@ async fn write<W: Sink<Bytes>>(sink: W, mut frames: mpsc::Receiver<Frame>) {
     let mut sink = std::pin::pin!(sink);
     let mut encoder = Encoder::new();
     while let Some(frame) = frames.recv().await {
-        if sink.send(encoder.encode(&frame)).await.is_err() {
+        if sink.feed(encoder.encode(&frame)).await.is_err() {
+            return;
+        }
+        // Frames that are waiting share a write.
+        if frames.is_empty() && sink.flush().await.is_err() {
             return;
         }
     }

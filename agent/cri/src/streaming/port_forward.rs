@@ -13,15 +13,12 @@ use futures_util::StreamExt as _;
 use nix::sched::{CloneFlags, setns};
 use pintle_proto::node::{Channel, PortForwardTarget, stream_frame::Frame};
 use pintle_runtime::Runtime;
-use pintle_streaming::{Hangup, Outcome, Sender};
+use pintle_streaming::{FRAME_BYTES, Hangup, Outcome, Sender};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
 use super::Incoming;
-
-/// Bytes read at once.
-const CHUNK: usize = 32 * 1024;
 
 /// Serves one connection.
 pub async fn serve(
@@ -83,7 +80,7 @@ async fn carry(
         Ok(())
     };
     let down = async {
-        let mut buffer = vec![0; CHUNK];
+        let mut buffer = vec![0; FRAME_BYTES];
         let is_complete = loop {
             match reader.read(&mut buffer).await {
                 Ok(0) => break !is_reset.load(Ordering::Relaxed),

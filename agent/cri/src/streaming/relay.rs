@@ -6,14 +6,12 @@ use std::time::Duration;
 use pintle_host::sys::Terminal;
 use pintle_proto::node::Channel;
 use pintle_runtime::Tail;
-use pintle_streaming::{Hangup, Sender};
+use pintle_streaming::{FRAME_BYTES, Hangup, Sender};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Bytes read at once.
-const CHUNK: usize = 32 * 1024;
 /// Bytes that a session relays once it is ending, at most: more than an unprivileged process and its shim can have buffered.
 const BUFFERED_LIMIT: usize = 2 << 20;
 
@@ -55,7 +53,7 @@ impl Relay<'_> {
         mut stdout: Option<Source<'s>>,
         mut stderr: Option<Source<'s>>,
     ) -> Result<(), RelayError> {
-        let (mut out, mut errors) = (vec![0; CHUNK], vec![0; CHUNK]);
+        let (mut out, mut errors) = (vec![0; FRAME_BYTES], vec![0; FRAME_BYTES]);
         let (mut time_left, mut bytes_left) = (self.linger, BUFFERED_LIMIT);
         while (stdout.is_some() || stderr.is_some()) && bytes_left > 0 {
             let either = async {
@@ -98,7 +96,7 @@ impl Relay<'_> {
     }
 
     async fn send(&self, channel: Channel, bytes: &[u8]) -> Result<(), RelayError> {
-        for chunk in bytes.chunks(CHUNK) {
+        for chunk in bytes.chunks(FRAME_BYTES) {
             let sent = self.sender.data(channel, chunk.to_vec());
             self.unless_stalled(sent).await?;
         }

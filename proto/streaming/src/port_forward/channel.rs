@@ -12,11 +12,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::tungstenite::Message;
 
-use super::{Forwarder, QUEUE};
+use super::Forwarder;
 use crate::channels::Connection;
 use crate::remote::{STDIN_DRAIN_TIMEOUT, forward, stdin};
 use crate::websocket::{self, Encoding};
-use crate::{NodeStream, failure_of, truncated};
+use crate::{FRAMES, NodeStream, failure_of, truncated};
 
 /// The ports of `80,443`.
 pub(super) fn ports(list: &str, encoding: Encoding) -> Result<Vec<u16>, Status> {
@@ -44,7 +44,7 @@ pub(super) async fn serve(
     ports: Vec<u16>,
     encoding: Encoding,
 ) {
-    let (to_client, output) = mpsc::channel(QUEUE);
+    let (to_client, output) = mpsc::channel(FRAMES);
     let (input, mut from_client) = mpsc::channel(1);
     let (mut to_ports, mut connections) = (Vec::new(), Vec::new());
     for (number, channel) in ports.into_iter().zip((0..=u8::MAX).step_by(2)) {
