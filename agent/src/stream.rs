@@ -11,6 +11,7 @@ mod attach;
 mod backlog;
 pub mod follow;
 pub mod logs;
+mod seek;
 pub mod status;
 pub mod upgrade;
 mod volume_move;
@@ -21,7 +22,7 @@ use pintle_cri::streaming::{exec, port_forward};
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::stream_frame::Frame;
 use pintle_proto::node::{Channel, MetricsTarget, OpenStream, StreamFrame};
-use pintle_streaming::{Outcome, Sender};
+use pintle_streaming::{FRAME_BYTES, Outcome, Sender};
 use pintle_util::error::chain;
 use pintle_view::Clock;
 use pintle_volumes::local::Local;
@@ -38,9 +39,6 @@ use crate::stats::{Page, PageError, Pages};
 /// Answers the JSON of a rehearsal's request.
 pub type Rehearse =
     std::sync::Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> + Send + Sync>;
-
-/// Bytes of a page of metrics in one frame.
-const CHUNK: usize = 64 << 10;
 
 /// The room.
 #[derive(Clone)]
@@ -220,7 +218,7 @@ async fn send_json(body: Bytes, sender: &Sender) -> Outcome {
 /// Sends a page on stdout. Its media type comes first, on stderr.
 async fn send_page(page: Page, sender: &Sender) -> Outcome {
     let head = [(Channel::Stderr, Bytes::from(page.content_type))];
-    let chunks = page.body.chunks(CHUNK);
+    let chunks = page.body.chunks(FRAME_BYTES);
     let chunks = chunks.map(|chunk| (Channel::Stdout, page.body.slice_ref(chunk)));
     let frames: Vec<_> = head.into_iter().chain(chunks).collect();
     for (channel, data) in frames {

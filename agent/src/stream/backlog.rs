@@ -4,28 +4,18 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read as _, Seek as _, Take};
+use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Take};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use pintle_host::regular;
+use pintle_streaming::FRAME_BYTES;
 
-use super::logs::{CHUNK, PARTS, Printer, Selection, parse, part};
+use super::logs::{PARTS, Printer, Selection, parse, part};
+use super::seek::{self, Tail, read_entry};
 
 /// Output after which a batch ends.
-const BATCH: usize = 8 * CHUNK;
-/// Bytes of one entry: more than a shim writes.
-const MAX_ENTRY: usize = 4 * pintle_shim::spec::limits::LOG_MAX_LINE;
-
-/// Appends the rest of an entry to `line`; false at the end of the file.
-pub(super) fn read_entry(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
-    let length = reader.take(MAX_ENTRY as u64 + 1).read_until(b'\n', line)?;
-    if line.len() > MAX_ENTRY {
-        // Damage, such as the zeros that a power failure leaves. What remains of it does not parse.
-        line.clear();
-    }
-    Ok(length > 0)
-}
+const BATCH: usize = 4 * FRAME_BYTES;
 
 /// The unread part of a log.
 pub(super) struct Backlog {
@@ -68,45 +58,28 @@ impl Backlog {
     /// Opens a log and its rotated parts.
     pub(super) fn open(log: &Path, selection: &Selection) -> io::Result<Self> {
         let mut files = VecDeque::new();
-        for file in open_parts(log)? {
+        let mut tail = selection.tail.map(|lines| Tail::new(selection, lines));
+        for mut file in open_parts(log)?.into_iter().rev() {
             let length = file.metadata()?.len();
-            files.push_back(BufReader::new(file).take(length));
+            let mut start = match selection.since {
+                Some(since) => seek::since(&mut file, length, since)?,
+                None => 0,
+            };
+            if let Some(tail) = &mut tail {
+                start = tail.extend(&mut file, start..length)?;
+            }
+            file.seek(SeekFrom::Start(start))?;
+            files.push_front(BufReader::with_capacity(FRAME_BYTES, file).take(length - start));
+            if tail.as_ref().is_some_and(Tail::is_complete) {
+                break;
+            }
         }
-        let mut backlog = Self {
+        Ok(Self {
             files,
-            skip: 0,
+            skip: tail.map_or(0, |tail| tail.excess()),
             finished: None,
             unfinished: Vec::new(),
-        };
-        if let Some(tail) = selection.tail {
-            backlog.seek_tail(tail, selection)?;
-        }
-        Ok(backlog)
-    }
-
-    /// Counts lines from the newest file backwards, and drops the files before the tail.
-    fn seek_tail(&mut self, tail: usize, selection: &Selection) -> io::Result<()> {
-        let (mut lines, mut line) = (0, Vec::new());
-        let mut older = std::mem::take(&mut self.files);
-        while lines <= tail
-            && let Some(mut file) = older.pop_back()
-        {
-            let (length, is_newest) = (file.limit(), lines == 0);
-            let mut is_unterminated = false;
-            while read_entry(&mut file, &mut line)? {
-                if let Some(entry) = parse(&line).filter(|entry| selection.takes(entry)) {
-                    is_unterminated = entry.partial;
-                    lines += usize::from(!entry.partial);
-                }
-                line.clear();
-            }
-            lines += usize::from(is_newest && is_unterminated);
-            file.get_mut().rewind()?;
-            file.set_limit(length);
-            self.files.push_front(file);
-        }
-        self.skip = lines.saturating_sub(tail);
-        Ok(())
+        })
     }
 
     /// The next output; empty at the end.
@@ -213,13 +186,14 @@ pub(super) mod tests {
     proptest! {
         #[test]
         fn a_tail_is_the_end_of_the_whole_log(
-            files in vec("(t stdout [PF] [a-z]\n){0,4}", 1..4),
+            files in vec("(t stdout [PF] [a-z]_?\n){0,6}", 1..4),
             tail in 0_usize..8,
         ) {
             let dir = tempfile::tempdir().unwrap();
             let log = dir.path().join("0.log");
             for (number, content) in (0..).zip(&files) {
-                fs::write(part(&log, number), content).unwrap();
+                // Long entries span the stretches in which the tail is searched.
+                fs::write(part(&log, number), content.replace('_', &"_".repeat(16_000))).unwrap();
             }
             let mut selection = Selection::default();
             let whole = batches(&log, selection.clone()).concat();

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 
 use pintle_host::regular;
 use pintle_proto::node::Channel;
+use pintle_streaming::FRAME_BYTES;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::Sender;
-use super::backlog::read_entry;
-use super::logs::{CHUNK, PARTS, Printer, part};
+use super::logs::{PARTS, Printer, part};
+use super::seek::read_entry;
 use crate::pod::PodTable;
 
 /// Follows one log.
@@ -72,7 +73,7 @@ impl Follow {
             let running = self.is_running();
             let mut out = Vec::new();
             let more = self.read(&mut reader, &mut partial, printer, &mut out);
-            let behind = out.len() >= CHUNK;
+            let behind = out.len() >= FRAME_BYTES;
             if !out.is_empty() && sender.data(Channel::Stdout, out).await.is_err() {
                 return Ok(());
             }
@@ -114,7 +115,7 @@ impl Follow {
         loop {
             if reader.is_none() {
                 match regular::open(&self.log) {
-                    Ok(file) => *reader = Some(BufReader::new(file)),
+                    Ok(file) => *reader = Some(BufReader::with_capacity(FRAME_BYTES, file)),
                     Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
                     Err(error) => return Err(error),
                 }
@@ -132,7 +133,7 @@ impl Follow {
                 if !fits {
                     return Ok(false);
                 }
-                if out.len() >= CHUNK {
+                if out.len() >= FRAME_BYTES {
                     return Ok(true);
                 }
             }
@@ -140,7 +141,7 @@ impl Follow {
                 return Ok(true);
             }
             match self.successor(open.get_ref())? {
-                Some(next) => *reader = Some(BufReader::new(next)),
+                Some(next) => *reader = Some(BufReader::with_capacity(FRAME_BYTES, next)),
                 None => return Ok(true),
             }
         }
@@ -224,7 +225,7 @@ mod tests {
         let receive = async {
             let mut all = Vec::new();
             while let Some(Frame::Data(data)) = frames.recv().await.and_then(|it| it.frame) {
-                assert!(data.data.len() <= CHUNK);
+                assert!(data.data.len() <= FRAME_BYTES);
                 all.extend(data.data);
             }
             all

@@ -5,8 +5,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use pintle_proto::node::{Channel, LogsTarget};
+use pintle_streaming::FRAME_BYTES;
 use pintle_view::Clock;
 use tokio::task::spawn_blocking;
 
@@ -17,8 +19,6 @@ use crate::pod::{ContainerEntry, PodEntry, PodTable};
 
 /// Rotated parts that there may be.
 pub(super) const PARTS: u32 = pintle_shim::spec::limits::LOG_MAX_FILES;
-/// Bytes gathered before they are sent.
-pub(super) const CHUNK: usize = 16 * 1024;
 
 /// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub fn parse(line: &[u8]) -> Option<Entry<'_>> {
 /// What the reader wants.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    since: Option<Timestamp>,
+    pub(super) since: Option<Timestamp>,
     timestamps: bool,
     limit: Option<u64>,
     only: Option<bool>,
@@ -175,8 +175,10 @@ async fn send_backlog(
         if batch.is_empty() {
             return Ok(Some((printer, backlog)));
         }
-        for chunk in batch.chunks(CHUNK) {
-            if sender.data(Channel::Stdout, chunk.to_vec()).await.is_err() {
+        let mut batch = Bytes::from(batch);
+        while !batch.is_empty() {
+            let chunk = batch.split_to(batch.len().min(FRAME_BYTES));
+            if sender.data(Channel::Stdout, chunk).await.is_err() {
                 return Ok(None);
             }
         }
