@@ -49,6 +49,11 @@ pub(super) fn strip(key: &Bytes) -> Bytes {
     key.slice(PREFIX.len().min(key.len())..)
 }
 
+/// The same without a reference count.
+pub(super) fn strip_slice(key: &[u8]) -> &[u8] {
+    key.get(PREFIX.len()..).unwrap_or_default()
+}
+
 /// A version as clients see it.
 pub(super) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {

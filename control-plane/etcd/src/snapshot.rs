@@ -5,19 +5,23 @@
 //! is made while it is sent, so it takes little memory and no room on the disk:
 //!
 //! ```text
-//!   store versions, sorted ──▶ trees, nobody listening ──▶ layout
+//!   store versions, sorted ──▶ lengths of leaves, on several threads ──▶ layout
 //!                         └──▶ trees ──▶ pages ──▶ chunks, SHA-256 ──▶ client
 //! ```
 
 mod bolt;
+mod row;
 
+use std::num::NonZero;
+use std::ops::Range;
+use std::thread;
 use std::time::Duration;
 
 use aws_lc_rs::digest;
 use bytes::{Bytes, BytesMut};
 use pintle_proto::etcd::etcdserverpb as pb;
-use pintle_proto::etcd::mvccpb;
-use pintle_store::{LeaseId, Revision, StoreError, Version, Versions};
+
+use pintle_store::{LeaseId, Revision, StoreError, Versions};
 use prost::Message as _;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -25,15 +29,25 @@ use tonic::Status;
 
 use super::error::{from_store, stalled, stopped};
 use super::{Etcd, keyspace};
-use bolt::{Layout, Trees};
+use bolt::{Layout, Leaves, Trees};
+use row::revision_key;
 
 #[cfg(test)]
 pub(super) use bolt::reader;
 
 /// Bytes of a message.
-const CHUNK: usize = 64 << 10;
+const CHUNK: usize = 256 << 10;
 /// Chunks that may wait for the client.
-pub(super) const CHUNKS: usize = 4;
+pub(super) const CHUNKS: usize = 2;
+/// Bytes of a leaf. With one page, values of 1 KiB would leave a fifth of the file empty. bbolt splits a leaf when it changes it.
+const LEAF_BYTES: usize = 16 * bolt::PAGE;
+/// The most threads that measure the leaves. The client receives nothing until they are done.
+const THREADS: usize = 4;
+/// The compacted revisions and the history are each measured in up to so many slices, of at least [`MIN_SLICE`] revisions.
+const SLICES: u64 = 32;
+const MIN_SLICE: u64 = if cfg!(test) { 3 } else { 4096 };
+/// Rows between two checks that the snapshot is still wanted.
+const CHECK_INTERVAL: usize = 1024;
 
 pub(super) type Sender = mpsc::Sender<pb::SnapshotResponse>;
 
@@ -98,10 +112,27 @@ impl Stream<'_> {
         let (start, end) = keyspace::all();
         let versions = etcd.store().versions(start, end)?;
         self.revision = versions.revision();
-        let layout = write(&versions, &mut |_page| self.goes_on())?;
+        let slices = slices(&versions);
+        let client = self.client;
+        let measured = measure(&versions, &slices, &|| goes_on(etcd, client))?;
+        let layout = write(&versions, &mut |_page| Ok(()), |trees| {
+            measured
+                .into_iter()
+                .try_for_each(|leaves| trees.skip(leaves))
+        })?;
         self.left = layout.bytes();
         self.push(&layout.head())?;
-        let written = write(&versions, &mut |page| self.push(&page))?;
+        let written = write(&versions, &mut |page| self.push(&page), |trees| {
+            let mut value = Vec::new();
+            for slice in slices {
+                versions.visit(slice, |version| {
+                    row::encode_value(&version, &mut value);
+                    trees.put(&row::key(&version), &value)
+                })?;
+                trees.end_leaf()?;
+            }
+            Ok(())
+        })?;
         if written != layout {
             // Both are made of one view: a bug, and the client must not take the file for good.
             return Err(Ended::Failed(Status::internal(
@@ -138,7 +169,7 @@ impl Stream<'_> {
     }
 
     fn answer(&self, blob: Bytes) -> Result<(), Ended> {
-        self.goes_on()?;
+        goes_on(self.etcd, self.client)?;
         let answer = pb::SnapshotResponse {
             header: Some(self.etcd.header(self.revision)),
             remaining_bytes: self.left,
@@ -155,41 +186,89 @@ impl Stream<'_> {
             }
         })
     }
-
-    fn goes_on(&self) -> Result<(), Ended> {
-        if self.etcd.inner.shutdown.is_cancelled() {
-            return Err(Ended::Failed(stopped()));
-        }
-        if self.client.is_closed() {
-            return Err(Ended::Gone);
-        }
-        Ok(())
-    }
 }
 
-/// Writes the buckets of an etcd database.
-fn write(
+fn goes_on(etcd: &Etcd, client: &Sender) -> Result<(), Ended> {
+    if etcd.inner.shutdown.is_cancelled() {
+        return Err(Ended::Failed(stopped()));
+    }
+    if client.is_closed() {
+        return Err(Ended::Gone);
+    }
+    Ok(())
+}
+
+/// All revisions, in order. No leaf spans two slices, so each can be measured alone.
+fn slices(versions: &Versions) -> Vec<Range<Revision>> {
+    let mut slices = Vec::new();
+    let mut start = 0;
+    for end in [versions.compacted(), versions.revision() + 1] {
+        let length = end.saturating_sub(start).div_ceil(SLICES).max(MIN_SLICE);
+        while start < end {
+            let next = end.min(start + length);
+            slices.push(start..next);
+            start = next;
+        }
+    }
+    slices
+}
+
+/// The leaves of each slice.
+fn measure(
     versions: &Versions,
-    emit: &mut dyn FnMut(Vec<u8>) -> Result<(), Ended>,
+    slices: &[Range<Revision>],
+    goes_on: &(dyn Fn() -> Result<(), Ended> + Sync),
+) -> Result<Vec<Leaves>, Ended> {
+    let measure_slice = |slice: &Range<Revision>| {
+        let mut leaves = Leaves::new(LEAF_BYTES);
+        let mut rows = 0_usize;
+        versions.visit(slice.clone(), |version| {
+            if rows.is_multiple_of(CHECK_INTERVAL) {
+                goes_on()?;
+            }
+            rows += 1;
+            leaves.put(&row::key(&version), row::value_length(&version));
+            Ok::<_, Ended>(())
+        })?;
+        Ok::<_, Ended>(leaves)
+    };
+    let failed = || {
+        Ended::Failed(Status::internal(
+            "etcdserver: failed to measure the snapshot",
+        ))
+    };
+    let threads = thread::available_parallelism().map_or(1, NonZero::get);
+    let mut measured = Vec::new();
+    for round in slices.chunks(threads.min(THREADS)) {
+        thread::scope(|scope| {
+            let mut running = Vec::new();
+            for slice in round {
+                let thread = thread::Builder::new().name("pintle-snapshot".to_owned());
+                let thread = thread.spawn_scoped(scope, || measure_slice(slice));
+                running.push(thread.map_err(|_error| failed())?);
+            }
+            for thread in running {
+                measured.push(thread.join().map_err(|_panic| failed())??);
+            }
+            Ok::<_, Ended>(())
+        })?;
+    }
+    Ok(measured)
+}
+
+type Emit<'a> = &'a mut dyn FnMut(Vec<u8>) -> Result<(), Ended>;
+
+/// Writes the buckets of an etcd database. `keys` fills the one of that name.
+fn write<'a>(
+    versions: &Versions,
+    emit: Emit<'a>,
+    keys: impl FnOnce(&mut Trees<Emit<'a>>) -> Result<(), Ended>,
 ) -> Result<Layout, Ended> {
-    let mut trees = Trees::new(emit);
+    let mut trees = Trees::new(LEAF_BYTES, emit);
     for name in ["alarm", "auth", "authRoles", "authUsers", "cluster"] {
         trees.end_bucket(name.as_bytes())?;
     }
-    for version in versions.in_order()? {
-        let version = version?;
-        let mut key = revision_key(version.mod_revision, version.nth.into());
-        let kv = if version.deleted {
-            key.push(b't');
-            mvccpb::KeyValue {
-                key: keyspace::strip(&version.key),
-                ..mvccpb::KeyValue::default()
-            }
-        } else {
-            version_as_key_value(version)
-        };
-        trees.put(&key, &kv.encode_to_vec())?;
-    }
+    keys(&mut trees)?;
     trees.end_bucket(b"key")?;
     for (id, ttl) in versions.leases() {
         if keyspace::is_ours(*id) {
@@ -210,26 +289,6 @@ fn write(
     trees.put(b"term", &term.to_be_bytes())?;
     trees.end_bucket(b"meta")?;
     Ok(trees.finish())
-}
-
-/// etcd's key of a version: its revision and its number within it.
-fn revision_key(revision: Revision, sub: u64) -> Vec<u8> {
-    let mut key = Vec::with_capacity(18);
-    key.extend_from_slice(&revision.to_be_bytes());
-    key.push(b'_');
-    key.extend_from_slice(&sub.to_be_bytes());
-    key
-}
-
-fn version_as_key_value(version: Version) -> mvccpb::KeyValue {
-    mvccpb::KeyValue {
-        key: keyspace::strip(&version.key),
-        create_revision: version.create_revision.cast_signed(),
-        mod_revision: version.mod_revision.cast_signed(),
-        version: version.version.cast_signed(),
-        value: version.value,
-        lease: version.lease.cast_signed(),
-    }
 }
 
 /// A lease as etcd stores it.

@@ -103,7 +103,7 @@ pub use key_value::{
     RangeRequest, RangeResponse, Revision, Txn, TxnResponse, prefix_end,
 };
 pub use mvcc::hold::Hold;
-pub use mvcc::versions::{Version, VersionIter, Versions};
+pub use mvcc::versions::{Version, Versions};
 pub use raft::expected::ExpectedWrite;
 pub use raft::grpc::{GrpcTransport, MEMBER_NAME, serve_peers, verify_member};
 pub use raft::inbox::PeerService;

@@ -9,8 +9,8 @@
 //!   3      root: a leaf that names the buckets and their root pages
 //!   4 ...  one b+tree per bucket: leaves, and each branch after its children
 //! ```
-//! The first pages speak of the last ones, so a file is written twice: once with nobody listening,
-//! which gives the [`Layout`], then for real, [`Layout::head`] first. Memory: one page per level.
+//! The first pages speak of the last ones, so a file takes two passes. The first measures its [`Leaves`], which gives the
+//! [`Layout`]. The second writes it, [`Layout::head`] first. Memory: a key for each leaf, and one page per level.
 //!
 //! A branch never has a single child, because bbolt panics when it deletes from one.
 
@@ -48,6 +48,7 @@ pub(super) struct Layout {
 /// Writes the trees of buckets, one after the other, page by page.
 pub(super) struct Trees<F> {
     emit: F,
+    leaf_bytes: usize,
     next: u64,
     buckets: Vec<(Vec<u8>, u64)>,
     leaf: Leaf,
@@ -56,10 +57,11 @@ pub(super) struct Trees<F> {
 }
 
 impl<E, F: FnMut(Vec<u8>) -> Result<(), E>> Trees<F> {
-    /// `emit` gets every page after [`Layout::head`].
-    pub(super) fn new(emit: F) -> Self {
+    /// `emit` gets every page after [`Layout::head`]. Only a leaf of one row exceeds `leaf_bytes`.
+    pub(super) fn new(leaf_bytes: usize, emit: F) -> Self {
         Self {
             emit,
+            leaf_bytes,
             next: FIRST,
             buckets: Vec::new(),
             leaf: Leaf::default(),
@@ -70,7 +72,7 @@ impl<E, F: FnMut(Vec<u8>) -> Result<(), E>> Trees<F> {
     /// The next row of the bucket; its key is greater than the one before.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), E> {
         debug_assert!(key.len() <= LONGEST_KEY, "a key of {} bytes", key.len());
-        if !self.leaf.has_room(key.len() + value.len()) {
+        if self.leaf.bytes() + ELEMENT + key.len() + value.len() > self.leaf_bytes {
             self.end_leaf()?;
         }
         self.leaf.push(key, value, 0);
@@ -84,9 +86,7 @@ impl<E, F: FnMut(Vec<u8>) -> Result<(), E>> Trees<F> {
             let page = std::mem::take(&mut self.leaf);
             self.write(|id| page.page(id))?
         } else {
-            if !self.leaf.is_empty() {
-                self.end_leaf()?;
-            }
+            self.end_leaf()?;
             self.end_branches()?
         };
         self.buckets.push((name.to_vec(), root));
@@ -101,7 +101,21 @@ impl<E, F: FnMut(Vec<u8>) -> Result<(), E>> Trees<F> {
         }
     }
 
-    fn end_leaf(&mut self) -> Result<(), E> {
+    /// Accounts for leaves without emitting them. No leaf may be open.
+    pub(super) fn skip(&mut self, leaves: Leaves) -> Result<(), E> {
+        for (first, bytes) in leaves.all {
+            let id = self.next;
+            self.next += bytes.div_ceil(PAGE) as u64;
+            self.add_child(0, first, id)?;
+        }
+        Ok(())
+    }
+
+    /// The next row begins a new leaf.
+    pub(super) fn end_leaf(&mut self) -> Result<(), E> {
+        if self.leaf.is_empty() {
+            return Ok(());
+        }
         let leaf = std::mem::take(&mut self.leaf);
         let first = leaf.first_key().to_vec();
         let id = self.write(|id| leaf.page(id))?;
@@ -162,6 +176,30 @@ impl<E, F: FnMut(Vec<u8>) -> Result<(), E>> Trees<F> {
     }
 }
 
+/// The leaves that [`Trees::put`] would make of some rows.
+pub(super) struct Leaves {
+    leaf_bytes: usize,
+    /// The first key and the bytes of each.
+    all: Vec<(Vec<u8>, usize)>,
+}
+
+impl Leaves {
+    pub(super) fn new(leaf_bytes: usize) -> Self {
+        Self {
+            leaf_bytes,
+            all: Vec::new(),
+        }
+    }
+
+    pub(super) fn put(&mut self, key: &[u8], value_length: usize) {
+        let row = ELEMENT + key.len() + value_length;
+        match self.all.last_mut() {
+            Some((_, bytes)) if *bytes + row <= self.leaf_bytes => *bytes += row,
+            _ => self.all.push((key.to_vec(), PAGE_HEAD + row)),
+        }
+    }
+}
+
 /// An open leaf.
 #[derive(Default)]
 struct Leaf {
@@ -176,10 +214,8 @@ impl Leaf {
         self.elements.is_empty()
     }
 
-    /// A row that is larger than a page has pages of its own.
-    fn has_room(&self, bytes: usize) -> bool {
-        let used = PAGE_HEAD + self.elements.len() * ELEMENT + self.data.len();
-        self.is_empty() || used + ELEMENT + bytes <= PAGE
+    fn bytes(&self) -> usize {
+        PAGE_HEAD + self.elements.len() * ELEMENT + self.data.len()
     }
 
     fn push(&mut self, key: &[u8], value: &[u8], flags: u32) {
@@ -195,8 +231,7 @@ impl Leaf {
     }
 
     fn page(&self, id: u64) -> Vec<u8> {
-        let bytes = PAGE_HEAD + self.elements.len() * ELEMENT + self.data.len();
-        let mut page = start_page(id, LEAF, self.elements.len(), bytes);
+        let mut page = start_page(id, LEAF, self.elements.len(), self.bytes());
         let mut data = PAGE_HEAD + self.elements.len() * ELEMENT;
         for (key, value, flags) in &self.elements {
             // Counted from the element itself.
@@ -421,25 +456,30 @@ mod tests {
     use super::reader::{Bucket, read};
     use super::*;
 
-    /// Writes buckets as a whole file, both times.
-    fn write(buckets: &BTreeMap<String, Bucket>) -> Vec<u8> {
-        let trees = |emit: &mut dyn FnMut(Vec<u8>) -> Result<(), Infallible>| {
-            let mut trees = Trees::new(emit);
-            for (name, rows) in buckets {
-                for (key, value) in rows {
-                    trees.put(key, value).unwrap();
-                }
-                trees.end_bucket(name.as_bytes()).unwrap();
+    /// Measures buckets, and writes them as a whole file.
+    fn write(leaf_bytes: usize, buckets: &BTreeMap<String, Bucket>) -> Vec<u8> {
+        let mut measured = Trees::new(leaf_bytes, |_page| Ok::<_, Infallible>(()));
+        for (name, rows) in buckets {
+            let mut leaves = Leaves::new(leaf_bytes);
+            for (key, value) in rows {
+                leaves.put(key, value.len());
             }
-            trees.finish()
-        };
-        let layout = trees(&mut |_| Ok(()));
+            measured.skip(leaves).unwrap();
+            measured.end_bucket(name.as_bytes()).unwrap();
+        }
+        let layout = measured.finish();
         let mut file = layout.head();
-        let again = trees(&mut |page| {
+        let mut trees = Trees::new(leaf_bytes, |page: Vec<u8>| {
             file.extend(page);
-            Ok(())
+            Ok::<_, Infallible>(())
         });
-        assert_eq!(again, layout);
+        for (name, rows) in buckets {
+            for (key, value) in rows {
+                trees.put(key, value).unwrap();
+            }
+            trees.end_bucket(name.as_bytes()).unwrap();
+        }
+        assert_eq!(trees.finish(), layout);
         assert_eq!(file.len() as u64, layout.bytes());
         file
     }
@@ -461,8 +501,15 @@ mod tests {
                 ("key".to_owned(), numbered(count, 4000)),
                 ("small".to_owned(), numbered(count, 3)),
             ]);
-            assert_eq!(read(&write(&buckets)), buckets, "{count} rows");
+            assert_eq!(read(&write(PAGE, &buckets)), buckets, "{count} rows");
         }
+    }
+
+    #[test]
+    fn large_leaves_leave_little_of_the_file_empty() {
+        let buckets = BTreeMap::from([("key".to_owned(), numbered(3000, 1070))]);
+        let rows = 3000 * (ELEMENT + 17 + 1070);
+        assert!(write(crate::snapshot::LEAF_BYTES, &buckets).len() < rows * 103 / 100);
     }
 
     proptest! {
@@ -475,6 +522,7 @@ mod tests {
                 0..400,
             ),
             scale in 1_usize..200,
+            pages in 1_usize..=16,
         ) {
             let value = |(length, byte): (usize, u8)| vec![byte; length / scale];
             let rows: Bucket = rows.into_iter().map(|(key, of)| (key, value(of))).collect();
@@ -482,7 +530,7 @@ mod tests {
                 ("a".to_owned(), rows),
                 ("b".to_owned(), Bucket::from([(vec![1], vec![2])])),
             ]);
-            prop_assert_eq!(read(&write(&buckets)), buckets);
+            prop_assert_eq!(read(&write(pages * PAGE, &buckets)), buckets);
         }
     }
 }

@@ -3,11 +3,11 @@
 //! Watches and changes nothing; the etcd API makes its snapshots of it. That is the order the
 //! table of versions is in, so it takes no memory however much there is.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use redb::Range;
 
 use super::Machine;
 use super::base::Base;
@@ -17,10 +17,10 @@ use crate::error::StoreError;
 use crate::key_value::{LeaseId, Revision};
 
 /// One kept version.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Version {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Version<'a> {
     /// Whose version it is.
-    pub key: Bytes,
+    pub key: &'a [u8],
     /// When it was written.
     pub mod_revision: Revision,
     /// Its place among the writes of that revision; compaction leaves gaps.
@@ -32,7 +32,7 @@ pub struct Version {
     /// The lease it is bound to, or 0.
     pub lease: LeaseId,
     /// What was written.
-    pub value: Bytes,
+    pub value: &'a [u8],
     /// The key was deleted then; there is no more to it.
     pub deleted: bool,
 }
@@ -59,7 +59,7 @@ impl Machine {
     }
 }
 
-fn failed(error: redb::Error) -> StoreError {
+fn failed(error: impl Into<redb::Error>) -> StoreError {
     StoreError::database("read versions", error)
 }
 
@@ -85,55 +85,33 @@ impl Versions {
         &self.leases
     }
 
-    /// Goes through them in the order they were written. May be called again.
-    pub fn in_order(&self) -> Result<VersionIter<'_>, StoreError> {
-        Ok(VersionIter {
-            versions: self,
-            rows: self.base.versions(0).map_err(failed)?,
-        })
-    }
-}
-
-/// Goes through [`Versions`].
-pub struct VersionIter<'a> {
-    versions: &'a Versions,
-    rows: Range<'a, (u64, u32), &'static [u8]>,
-}
-
-impl VersionIter<'_> {
-    fn advance(&mut self) -> Result<Option<Version>, redb::Error> {
-        for row in &mut self.rows {
-            let (at, row) = row?;
+    /// Visits those of `revisions` in the order they were written, until `visit` fails.
+    pub fn visit<E: From<StoreError>>(
+        &self,
+        revisions: Range<Revision>,
+        mut visit: impl FnMut(Version<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        for row in self.base.versions(revisions.start).map_err(failed)? {
+            let (at, row) = row.map_err(failed)?;
             let (revision, nth) = at.value();
-            let row = VersionRow::decode(revision, row.value())?;
-            if contains(&self.versions.start, &self.versions.end, row.key) {
-                return Ok(Some(Version {
-                    key: Bytes::copy_from_slice(row.key),
+            if revision >= revisions.end {
+                break;
+            }
+            let row = VersionRow::decode(revision, row.value()).map_err(failed)?;
+            if contains(&self.start, &self.end, row.key) {
+                visit(Version {
+                    key: row.key,
                     mod_revision: revision,
                     nth,
                     create_revision: row.head.create_revision,
                     version: row.head.version,
                     lease: row.head.lease,
-                    value: Bytes::copy_from_slice(row.value),
+                    value: row.value,
                     deleted: row.deleted,
-                }));
+                })?;
             }
         }
-        Ok(None)
-    }
-}
-
-impl Iterator for VersionIter<'_> {
-    type Item = Result<Version, StoreError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.advance().map_err(failed).transpose()
-    }
-}
-
-impl std::fmt::Debug for VersionIter<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("VersionIter").finish_non_exhaustive()
+        Ok(())
     }
 }
 
@@ -199,23 +177,20 @@ mod tests {
             let versions = machine.versions(b"k/", b"k0").unwrap();
             assert_eq!(versions.revision(), machine.revision());
             assert_eq!(versions.applied(), (300, 3));
-            // Twice, as a snapshot does.
-            for _ in 0..2 {
-                let found: Vec<_> = versions
-                    .in_order()
-                    .unwrap()
-                    .map(|version| {
-                        let version = version.unwrap();
-                        assert_eq!(version.deleted, version.value.is_empty());
-                        (
-                            version.mod_revision,
-                            String::from_utf8(version.key.to_vec()).unwrap(),
-                            String::from_utf8(version.value.to_vec()).unwrap(),
-                        )
-                    })
-                    .collect();
-                assert_eq!(found, written);
+            let mut found = Vec::new();
+            for revisions in [0..100, 100..versions.revision() + 1] {
+                let visited = versions.visit(revisions, |version| {
+                    assert_eq!(version.deleted, version.value.is_empty());
+                    found.push((
+                        version.mod_revision,
+                        String::from_utf8(version.key.to_vec()).unwrap(),
+                        String::from_utf8(version.value.to_vec()).unwrap(),
+                    ));
+                    Ok::<_, StoreError>(())
+                });
+                visited.unwrap();
             }
+            assert_eq!(found, written);
         }
     }
 }
