@@ -11,6 +11,7 @@
 //! is told as its refusal, so that it does not look like a network that fails.
 
 mod compression;
+mod pacing;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -53,6 +54,7 @@ use super::group::HANG;
 use super::inbox::PeerService;
 use super::transport::{Lane, Peer, Transport, TransportError, displaced};
 use compression::Compression;
+use pacing::{Paced, Path};
 use socket::{Liveness, MAX_SILENCE, Socket};
 
 /// The DNS name that the certificate of every member carries, whatever its address.
@@ -89,8 +91,24 @@ pub struct GrpcTransport {
 /// The connections to one member.
 struct Link {
     liveness: Arc<Liveness>,
+    compression: Arc<Compression>,
+    path: Arc<Path>,
     control: Option<Dial>,
     bulk: Option<Dial>,
+    paced: Option<Dial>,
+}
+
+impl Default for Link {
+    fn default() -> Self {
+        Self {
+            liveness: Liveness::outbound(),
+            compression: Arc::default(),
+            path: Arc::default(),
+            control: None,
+            bulk: None,
+            paced: None,
+        }
+    }
 }
 
 type Dial = Shared<BoxFuture<'static, Result<Connection, NoConnection>>>;
@@ -116,14 +134,10 @@ impl GrpcTransport {
     async fn connection(&self, peer: &Peer, lane: Lane) -> Result<Connection, NoConnection> {
         let (dial, liveness) = {
             let mut links = self.links.lock();
-            let link = links.entry(peer.clone()).or_insert_with(|| Link {
-                liveness: Liveness::outbound(),
-                control: None,
-                bulk: None,
-            });
-            // The bulk lane depends on the pings of the control lane.
+            let link = links.entry(peer.clone()).or_default();
+            // The other lanes depend on the pings of the control lane.
             let mut dial = self.dial(peer, link, Lane::Control);
-            if lane == Lane::Bulk {
+            if lane != Lane::Control {
                 dial = self.dial(peer, link, lane);
             }
             (dial, Arc::clone(&link.liveness))
@@ -138,6 +152,7 @@ impl GrpcTransport {
         let slot = match lane {
             Lane::Control => &mut link.control,
             Lane::Bulk => &mut link.bulk,
+            Lane::Paced => &mut link.paced,
         };
         let is_usable = |dial: &&Dial| match Dial::clone(dial).now_or_never() {
             Some(made) => made.is_ok_and(|connection| !connection.sender.is_closed()),
@@ -148,11 +163,13 @@ impl GrpcTransport {
         }
         let (tls, bulk, liveness) = (self.tls.clone(), self.bulk.clone(), &link.liveness);
         let (liveness, peer) = (Arc::clone(liveness), peer.clone());
+        let path = (lane == Lane::Paced).then(|| Arc::clone(&link.path));
         let stopped = TransportError::unsent(&peer, "the store has stopped");
         let (made, dial) = oneshot::channel();
         tokio::spawn(async move {
             let open = Box::pin(async {
-                let stream = Socket::new(connect(&peer.address).await?, liveness, lane, bulk);
+                let stream = Paced::new(connect(&peer.address).await?, path)?;
+                let stream = Socket::new(stream, liveness, lane, bulk);
                 let mut settings = client::http2_settings();
                 settings
                     .timer(TokioTimer::new())
@@ -168,11 +185,7 @@ impl GrpcTransport {
             });
             match open.await {
                 Ok((sender, connection)) => {
-                    let compression = Arc::default();
-                    drop(made.send(Ok(Connection {
-                        sender,
-                        compression,
-                    })));
+                    drop(made.send(Ok(Connection { sender })));
                     if let Err(error) = connection.await {
                         tracing::debug!(%error, "outbound peer connection failed");
                     }
@@ -185,7 +198,20 @@ impl GrpcTransport {
     }
 
     async fn call(self, peer: Peer, request: RaftRequest) -> Result<RaftResponse, TransportError> {
-        let connection = match self.connection(&peer, Lane::of(&request)).await {
+        let (compression, path) = {
+            let mut links = self.links.lock();
+            let link = links.entry(peer.clone()).or_default();
+            (Arc::clone(&link.compression), Arc::clone(&link.path))
+        };
+        let lane = Lane::of(&request);
+        let bytes = request.body.len();
+        let request = compression.encode(request);
+        let sent_bytes = request.get_ref().body.len();
+        let lane = match lane {
+            Lane::Bulk if path.paces(sent_bytes) => Lane::Paced,
+            lane => lane,
+        };
+        let connection = match self.connection(&peer, lane).await {
             Ok(connection) => connection,
             Err(NoConnection::Unreachable(error)) => return Err(error),
             Err(NoConnection::Foreign(refusal)) => {
@@ -195,15 +221,16 @@ impl GrpcTransport {
                 });
             }
         };
-        let compression = Arc::clone(&connection.compression);
+
         let origin = http::Uri::from_static("https://raft.pintle.internal");
         let mut client = RaftClient::with_origin(connection, origin)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let (bytes, began) = (request.body.len(), Instant::now());
-        match client.call(compression.encode(request)).await {
+        let began = Instant::now();
+        match client.call(request).await {
             Ok(response) => {
                 compression.record(bytes, began.elapsed());
+                path.record(lane, sent_bytes, began.elapsed());
                 Ok(response.into_inner())
             }
             Err(status) => Err(TransportError::unanswered(
@@ -267,7 +294,6 @@ impl From<TransportError> for NoConnection {
 #[derive(Debug, Clone)]
 struct Connection {
     sender: client::Http2Sender,
-    compression: Arc<Compression>,
 }
 
 async fn connect(address: &str) -> io::Result<TcpStream> {

@@ -23,6 +23,8 @@ pub(crate) enum Lane {
     Control,
     /// Entries, proposals and snapshots.
     Bulk,
+    /// The large ones of those, while the link is narrow.
+    Paced,
 }
 
 impl Lane {

@@ -1,4 +1,4 @@
-//! Compresses the messages of a connection while it is slow.
+//! Compresses the messages to a member while its connection is slow.
 //!
 //! A wrong guess, as with a slow disk, costs about 1 % of the time that the messages take. Secrets are encrypted before
 //! they reach the store, so their compressed length discloses nothing.
@@ -19,15 +19,15 @@ use crate::raft::transport::LARGE_BYTES;
 const HEADER: &str = "pintle-encoding";
 const ZSTD: &str = "zstd";
 /// The time of a smaller message says little about the link's rate.
-const SAMPLE_BYTES: usize = 16 << 10;
+pub(super) const SAMPLE_BYTES: usize = 16 << 10;
 /// A connection is slow if a message takes longer than this, and than at [`SLOW_RATE`].
-const SLOW_TIME: Duration = Duration::from_millis(100);
+pub(super) const SLOW_TIME: Duration = Duration::from_millis(100);
 /// In bytes per second: 20 Mbit/s.
 const SLOW_RATE: u32 = 2_500_000;
 /// How long it then counts as slow.
 const PERIOD: Duration = Duration::from_mins(5);
 
-/// The sending side of one connection.
+/// The sending side, for one member.
 #[derive(Debug, Default)]
 pub(super) struct Compression {
     until: Mutex<Option<Instant>>,

@@ -56,7 +56,7 @@ impl Liveness {
     pub(super) fn activity(&self, lane: Lane) -> &Progress {
         match lane {
             Lane::Control => &self.control,
-            Lane::Bulk => &self.bulk,
+            Lane::Bulk | Lane::Paced => &self.bulk,
         }
     }
 

@@ -304,6 +304,32 @@ async fn connecting_outlives_impatient_calls_and_small_calls_pass_a_stuck_upload
 }
 
 #[tokio::test]
+async fn a_small_proposal_passes_a_large_message_on_a_narrow_link() {
+    let authority = Authority::new();
+    let member = Running::start(&authority, 1, None).await;
+    let open = CancellationToken::new();
+    open.cancel();
+    let (peer, connections) = proxy(member.address, open, 256 << 10).await;
+    let transport = GrpcTransport::new(authority.client(MEMBER_NAME));
+    let call =
+        |kind, bytes| Transport::call(&transport, peer.clone(), request(&member, kind, bytes));
+    call(Kind::Propose, 100).await.unwrap();
+    assert_eq!(connections.len(), 2);
+    let path = Arc::clone(&transport.links.lock()[&peer].path);
+    path.record(Lane::Bulk, 100, Duration::from_millis(1));
+    path.record(Lane::Bulk, 100_000, Duration::from_secs(1));
+
+    let inbound = member.store.peer_service().engine.mail.transport.bulk();
+    let before = inbound.steps();
+    let upload = tokio::spawn(call(Kind::Snapshot, 2 << 20));
+    pintle_wait::within(LIMIT, "the upload", async || inbound.steps() >= before + 4).await;
+    call(Kind::Propose, 100).await.unwrap();
+    assert_eq!(connections.len(), 3);
+    assert!(!upload.is_finished());
+    member.stop().await;
+}
+
+#[tokio::test]
 #[ignore = "full: waits for the silence timeout"]
 async fn a_call_to_a_member_that_went_silent_fails_and_the_next_one_reconnects() {
     let authority = Authority::new();
