@@ -155,15 +155,7 @@ impl Source {
         let key = match &self.next {
             Next::Refused(why) => return Err(CertificateError::Refused(why.clone())),
             Next::Generated(key) | Next::Requested(key, _) => key.clone(),
-            Next::Idle => {
-                let key_type = self.projection.key_type.clone();
-                let generated = tokio::task::spawn_blocking(move || key::generate(&key_type));
-                Arc::new(
-                    generated
-                        .await
-                        .or(Err(rcgen::Error::KeyGenerationUnavailable))??,
-                )
-            }
+            Next::Idle => Arc::new(key::generate(self.projection.key_type.clone()).await?),
         };
         self.next = Next::Generated(key.clone());
         let request = create_request(context, &self.projection, &key).await?;

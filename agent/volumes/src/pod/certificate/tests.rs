@@ -171,7 +171,7 @@ fn every_key_type_has_a_first_version_key_and_an_empty_request() {
         "ECDSAP521",
         "ED25519",
     ] {
-        let key = key::generate(key_type).unwrap();
+        let key = key::generate_now(key_type).unwrap();
         let private = pem::blocks(&key.private).remove(0).der;
         assert_eq!(der::members(&private).unwrap()[0], [2, 1, 0], "{key_type}");
         let info = der::members(der::members(&key.request).unwrap()[0]).unwrap();
@@ -183,7 +183,7 @@ fn every_key_type_has_a_first_version_key_and_an_empty_request() {
             "{key_type}"
         );
     }
-    assert!(key::generate("RSA1024").is_err());
+    assert!(key::generate_now("RSA1024").is_err());
 }
 
 #[tokio::test(start_paused = true)]
