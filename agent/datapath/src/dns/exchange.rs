@@ -1,13 +1,17 @@
 //! One query to one upstream nameserver: over UDP, and over TCP if the response is truncated.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use pintle_progress::timeout;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use rustix::buffer::spare_capacity;
+use rustix::net::RecvFlags;
+use socket2::{Domain, Socket, Type};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::net::TcpStream;
 
 /// How long a response is waited for: the default of resolv.conf.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,24 +48,27 @@ pub(super) async fn ask_server(
 }
 
 async fn ask_udp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Result<Message> {
-    // A port of its own for each question is what makes forged answers hard.
-    let local: SocketAddr = if server.is_ipv4() {
-        (Ipv4Addr::UNSPECIFIED, 0).into()
-    } else {
-        (Ipv6Addr::UNSPECIFIED, 0).into()
-    };
-    let socket = UdpSocket::bind(local).await?;
-    socket.connect(server).await?;
-    socket.send(bytes).await?;
-    let mut buffer = vec![0; usize::from(u16::MAX)];
+    // Connecting binds a random port for each query, which makes responses hard to forge.
+    let socket = Socket::new(Domain::for_address(server), Type::DGRAM.nonblocking(), None)?;
+    socket.connect(&server.into())?;
+    // A new socket has room. tokio would first wait for epoll to say so.
+    socket.send(bytes)?;
+    let readable = Interest::READABLE | Interest::ERROR;
+    let socket = pintle_host::sys::watch(socket.into(), readable)?;
     loop {
-        let length = socket.recv(&mut buffer).await?;
-        match Message::from_vec(&buffer[..length]) {
+        match Message::from_vec(&socket.async_io(readable, receive).await?) {
             Ok(answer) if is_answer(request, &answer) => return Ok(answer),
             Ok(_) => tracing::debug!(%server, "DNS response does not match the query"),
             Err(error) => tracing::debug!(%server, %error, "failed to decode DNS response"),
         }
     }
+}
+
+/// A datagram of any size. Clearing its buffer would cost more than the query.
+fn receive(socket: &OwnedFd) -> io::Result<Vec<u8>> {
+    let mut datagram = Vec::with_capacity(u16::MAX.into());
+    rustix::net::recv(socket, spare_capacity(&mut datagram), RecvFlags::empty())?;
+    Ok(datagram)
 }
 
 async fn ask_tcp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Result<Message> {

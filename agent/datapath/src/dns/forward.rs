@@ -145,10 +145,11 @@ impl Forwarder {
         };
         let mut cache = self.cache.lock();
         if cache.len() >= self.cache_size {
-            cache.retain(|_, entry| {
-                entry.stored.elapsed() < Duration::from_secs(entry.lifetime.into())
-            });
-            if cache.len() >= self.cache_size {
+            let now = Instant::now();
+            cache
+                .retain(|_, entry| now - entry.stored < Duration::from_secs(entry.lifetime.into()));
+            // With less room, the next few responses would each walk the cache again.
+            if cache.len() > self.cache_size - self.cache_size / 8 {
                 cache.clear();
             }
         }
@@ -251,6 +252,33 @@ mod tests {
         assert_eq!(lifetime(&message), Some(3));
         message.metadata.response_code = ResponseCode::ServFail;
         assert_eq!(lifetime(&message), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_cache_is_not_walked_for_each_response() {
+        let forwarder = Forwarder {
+            cache_size: 80,
+            ..Forwarder::new(Upstreams::fixed(Vec::new()).into())
+        };
+        let mut message = Message::response(1, OpCode::Query);
+        message.add_answer(Record::from_rdata(
+            name("x."),
+            30,
+            RData::A(A(Ipv4Addr::LOCALHOST)),
+        ));
+        let mut walks = 0;
+        // One entry expires for each that is added.
+        for number in 0..800 {
+            walks += usize::from(forwarder.cache.lock().len() == 80);
+            let key = Key {
+                name: LowerName::new(&name(&format!("{number}.example."))),
+                kind: RecordType::A,
+                dnssec: false,
+            };
+            forwarder.remember(key, &message);
+            tokio::time::advance(Duration::from_secs(30) / 80).await;
+        }
+        assert_eq!(walks, 9);
     }
 
     #[tokio::test]
