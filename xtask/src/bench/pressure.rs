@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use pintle_lab::Pressure;
 use serde_json::{Value, json};
@@ -28,6 +28,9 @@ const FAILOVER_LIMIT_MS: f64 = 1000.0;
 /// How long a group is observed before its leader is killed: under pressure, and healthy.
 const WINDOW: Duration = Duration::from_secs(12);
 const HEALTHY_WINDOW: Duration = Duration::from_secs(4);
+/// The step whose latency has a target. A large write takes seconds there, so the median needs a longer window.
+const NARROW_KBIT: u32 = 1000;
+const NARROW_WINDOW: Duration = Duration::from_secs(24);
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -46,13 +49,8 @@ pub(crate) struct Options {
     /// Instead of the store, test that slowness and 5 % packet loss fence no node and fail no further request
     #[arg(long, conflicts_with_all = ["quick", "jobs"])]
     traffic: bool,
-    /// With --traffic, only the steps whose name contains one of these, such as `loss` or `1000 ms round`
-    #[arg(
-        long,
-        value_name = "TEXT,…",
-        value_delimiter = ',',
-        requires = "traffic"
-    )]
+    /// Only the steps whose name contains one of these, such as `1000 kbit` or `loss`, and no healthy failovers
+    #[arg(long, value_name = "TEXT,…", value_delimiter = ',')]
     steps: Vec<String>,
 }
 
@@ -119,14 +117,26 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
 
     // Alone, because this is the one time with a limit.
     let mut healthy = Vec::new();
-    for round in 1..=if options.quick { 3 } else { 5 } {
+    let mut steps = plan(&sweeps, options.quick);
+    let rounds = if options.steps.is_empty() {
+        if options.quick { 3 } else { 5 }
+    } else {
+        let is_named = |name: String| options.steps.iter().any(|text| name.contains(text));
+        steps.retain(|step| is_named(step.pressure.to_string()));
+        ensure!(
+            !steps.is_empty(),
+            "invalid --steps: no step has such a name"
+        );
+        sweeps.retain(|sweep| steps.iter().any(|step| step.sweep == *sweep));
+        0
+    };
+    for round in 1..=rounds {
         healthy.push(measure(
             systems,
             None,
             &logs.join(format!("healthy-{round}")),
         )?);
     }
-    let mut steps = plan(&sweeps, options.quick);
     let next = AtomicUsize::new(0);
     let work = || -> Result<Vec<_>> {
         let mut done = Vec::new();
@@ -191,7 +201,11 @@ fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
 /// Runs both systems at the same time, so whatever else loads the host meets both.
 fn measure(systems: [System; 2], pressure: Option<Pressure>, logs: &Path) -> Result<[Outcome; 2]> {
     let title = pressure.map_or_else(|| "healthy".to_owned(), |it| it.to_string());
-    let window = pressure.map_or(HEALTHY_WINDOW, |_| WINDOW);
+    let window = match pressure {
+        None => HEALTHY_WINDOW,
+        Some(Pressure::Bandwidth(NARROW_KBIT)) => NARROW_WINDOW,
+        Some(_) => WINDOW,
+    };
     let start = |system: System<'_>| format!("failed to start {} for: {title}", system.name());
     let [first, second] = systems.map(|it| Group::start(it).with_context(|| start(it)));
     let groups = [first?, second?];
@@ -279,6 +293,21 @@ fn figures(healthy: &[[Outcome; 2]], steps: &[Step], sweeps: &[Sweep]) -> Vec<Fi
             )
         },
     ];
+    if healthy.is_empty() {
+        all.clear();
+    }
+    for step in steps
+        .iter()
+        .filter(|step| matches!(step.pressure, Pressure::Bandwidth(NARROW_KBIT)))
+    {
+        let [ours, theirs] = step
+            .outcomes
+            .each_ref()
+            .map(|outcome| Vec::from_iter(outcome.latency_ms));
+        let name = format!("{}: a small write beside large ones", step.pressure);
+        let medians = [("Pintle", ours), ("etcd", theirs)];
+        all.extend(Figure::compared(&name, "ms", medians, [Some(1.0), None]));
+    }
     for sweep in sweeps {
         let count = |name: &str, applies: fn(&Step) -> bool| {
             let count = steps

@@ -54,6 +54,8 @@ pub(crate) enum Part {
     One,
     /// Three members
     Three,
+    /// Only the part with many keys: memory, snapshots and a restart
+    Keys,
 }
 
 /// One load, and what must come of it.
@@ -199,18 +201,56 @@ pub(crate) fn run_store(
     let root = crate::target_dir(workspace).join("bench");
     std::fs::create_dir_all(&root)?;
     let dir = tempfile::tempdir_in(root)?;
+    ensure!(
+        part != Part::Keys || keys > 0,
+        "invalid --keys: expected at least 1 for this part"
+    );
     let mut figures = Vec::new();
-    if part != Part::Three {
-        one_member(pintle, &etcd, &load, keys, rounds, dir.path(), &mut figures)?;
+    if matches!(part, Part::All | Part::One) {
+        one_member(pintle, &etcd, &load, rounds, dir.path(), &mut figures)?;
     }
-    if part != Part::One {
+    if part != Part::Three && keys > 0 {
+        many_keys(pintle, &etcd, &load, keys, rounds, dir.path(), &mut figures)?;
+    }
+    if matches!(part, Part::All | Part::Three) {
         three::measure_three(pintle, &etcd, &load, rounds, dir.path(), &mut figures)?;
     }
     println!("\npeer: etcd {version}");
     report(workspace, "store", &figures)
 }
 
+/// A new member of each.
+fn start_both(
+    pintle: &Path,
+    etcd: &Path,
+    load: &Load,
+    dir: &Path,
+    name: &str,
+) -> Result<[Group; 2]> {
+    Ok([
+        Group::pintle(pintle, 1, load, &dir.join(format!("pintle-{name}")))?,
+        Group::etcd(etcd, 1, load, &dir.join(format!("etcd-{name}")))?,
+    ])
+}
+
 fn one_member(
+    pintle: &Path,
+    etcd: &Path,
+    load: &Load,
+    rounds: usize,
+    dir: &Path,
+    figures: &mut Vec<Figure>,
+) -> Result<()> {
+    let groups = start_both(pintle, etcd, load, dir, "one")?;
+    let [ours, theirs] = groups.each_ref().map(|group| &group.members[0]);
+    figures.extend(memory([ours, theirs], load)?);
+    for step in &STEPS {
+        step.compare(load, &[&[ours], &[theirs]], rounds, figures)?;
+    }
+    Ok(())
+}
+
+fn many_keys(
     pintle: &Path,
     etcd: &Path,
     load: &Load,
@@ -219,33 +259,17 @@ fn one_member(
     dir: &Path,
     figures: &mut Vec<Figure>,
 ) -> Result<()> {
-    let start = |name: &str| {
-        anyhow::Ok([
-            Group::pintle(pintle, 1, load, &dir.join(format!("pintle-{name}")))?,
-            Group::etcd(etcd, 1, load, &dir.join(format!("etcd-{name}")))?,
-        ])
+    let mut groups = start_both(pintle, etcd, load, dir, "keys")?;
+    let servers = groups.each_mut().map(|group| &mut group.members[0]);
+    let mut save = Command::new(pintle);
+    save.args(["snapshot", "save", "--plaintext", "--run-dir"]);
+    save.arg(dir.join("pintle-keys/1/run"));
+    let saving = keys::Saving {
+        command: save,
+        rounds,
+        state: dir.join("pintle-keys/1/data/control-plane/state.redb"),
     };
-    let groups = start("one")?;
-    let [ours, theirs] = groups.each_ref().map(|it| &it.members[0]);
-    figures.extend(memory([ours, theirs], load)?);
-    for step in &STEPS {
-        step.compare(load, &[&[ours], &[theirs]], rounds, figures)?;
-    }
-    drop(groups);
-    if keys > 0 {
-        let mut groups = start("keys")?;
-        let servers = groups.each_mut().map(|it| &mut it.members[0]);
-        let mut save = Command::new(pintle);
-        save.args(["snapshot", "save", "--plaintext", "--run-dir"]);
-        save.arg(dir.join("pintle-keys/1/run"));
-        let saving = keys::Saving {
-            command: save,
-            rounds,
-            state: dir.join("pintle-keys/1/data/control-plane/state.redb"),
-        };
-        keys::measure_keys(load, keys, servers, saving, dir, figures)?;
-    }
-    Ok(())
+    keys::measure_keys(load, keys, servers, saving, dir, figures)
 }
 
 /// The memory of new servers, before and after [`PUTS`].

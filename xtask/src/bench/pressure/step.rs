@@ -28,6 +28,8 @@ pub(super) struct Outcome {
     pub(super) failed: usize,
     /// The median of the acknowledged writes.
     pub(super) latency_ms: Option<f64>,
+    /// All of them, in order.
+    pub(super) latencies_ms: Vec<f64>,
     /// By how much the term rose before the leader was killed.
     pub(super) elections: Option<u64>,
     /// There was a leader to kill, and another member has replaced it.
@@ -75,6 +77,7 @@ pub(super) fn measure(
         }
         outcome.acknowledged = latencies.len();
         outcome.latency_ms = Average::Median.of(&latencies);
+        outcome.latencies_ms = latencies;
         outcome.elections = group
             .term()
             .zip(term)

@@ -26,6 +26,8 @@ use crate::command::quiet;
 const RESTART: f64 = 3.0;
 /// Memory that a snapshot may take while it is sent, MiB.
 const SNAPSHOT_MEMORY: f64 = 64.0;
+/// The target for the time of `pintle snapshot save`, over that of a plain file.
+const SNAPSHOT_TARGET: f64 = 1.1;
 /// What a server still does behind its answers, such as a checkpoint, ends in this time.
 pub(super) const SETTLE: Duration = Duration::from_secs(2);
 
@@ -55,6 +57,9 @@ pub(super) fn measure_keys(
     // The other must not share the memory with its pages.
     ours.stop()?;
     let costs = [vec![cost_of_ours], vec![cost(load, keys, theirs, dir)?]];
+    let times = beside_etcd(&costs, |cost| cost.snapshot);
+    let name = format!("{keys} keys: snapshot save");
+    figures.extend(Figure::compared(&name, "s", times, [Some(1.0), None]));
     let mut row = |what: &str, unit, of: fn(&Cost) -> f64, [own, ratio]: [Option<f64>; 2]| {
         let name = format!("{keys} keys: {what}");
         let mut compared = Figure::compared(&name, unit, beside_etcd(&costs, of), [ratio; 2]);
@@ -64,7 +69,7 @@ pub(super) fn measure_keys(
     row("puts", "1/s", |it| it.fill, [None, None]);
     row("CPU per put", "µs", |it| it.fill_cpu, [None, None]);
     row("memory (RSS)", "MiB", |it| it.memory, [None, Some(0.5)]);
-    row("snapshot save", "s", |it| it.snapshot, [None, None]);
+
     row(
         "snapshot rate",
         "MiB/s",
@@ -141,7 +146,7 @@ impl Saving {
                 &format!("{case}: time"),
                 "s/GiB",
                 times,
-                [Some(1.0), Some(1.1)],
+                [Some(SNAPSHOT_TARGET), None],
             ));
             figures.extend(Figure::compared(
                 &format!("{case}: CPU"),
