@@ -9,6 +9,7 @@
 //! run are looked after at once, with or without a control plane.
 
 mod admit;
+mod finished;
 mod preempt;
 mod resize;
 mod static_pods;
@@ -42,7 +43,7 @@ use crate::pod::admission::Share;
 use crate::pod::journey::Phase;
 use crate::pod::{Message, record};
 use crate::runtime::{ContainerStatus, RuntimeEvent, SandboxState};
-use crate::worker::{Handles, Worker};
+use crate::worker::{Finished, Handles, Worker};
 
 /// Between the panic of a worker and its successor.
 const RESTART: Backoff = Backoff::from_millis(500, 60_000);
@@ -53,9 +54,11 @@ pub struct Manager {
     /// Pressure and node shutdown, for admission.
     health: Health,
     workers: HashMap<String, Handle>,
-    /// Each awaits a worker, and yields its pod's UID and, after a panic, the delay that it has waited.
-    tasks: FuturesUnordered<BoxFuture<'static, (String, Option<Duration>)>>,
-    /// The last such delay of each pod, by UID.
+    /// The finished pods that have no worker, by key.
+    finished: HashMap<String, Arc<Pod>>,
+    /// Each awaits a worker, and yields its pod's UID and how it ended.
+    tasks: FuturesUnordered<BoxFuture<'static, (String, End)>>,
+    /// The last delay after a panic of each pod, by UID.
     delays: HashMap<String, Duration>,
     /// Identifies this boot in the fencing record.
     boot: u64,
@@ -67,6 +70,16 @@ pub struct Manager {
     held: Vec<Held>,
     /// Pods that ask for other resources than they have, longest waiting first.
     resizes: Vec<Arc<Pod>>,
+}
+
+/// How a worker ended.
+enum End {
+    /// Nothing is left of the pod, or the agent is stopping.
+    Done,
+    /// The pod stays, and needs no worker for now.
+    Finished(Finished),
+    /// By a panic, after which this delay has passed.
+    Panicked(Duration),
 }
 
 struct Handle {
@@ -101,6 +114,7 @@ impl Manager {
             handles,
             health,
             workers: HashMap::new(),
+            finished: HashMap::new(),
             tasks: FuturesUnordered::new(),
             delays: HashMap::new(),
             boot: 0,
@@ -147,8 +161,8 @@ impl Manager {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     self.admit_held(&shutdown);
                 }
-                Some((uid, delay)) = self.tasks.next() => {
-                    self.ended(&uid, delay, inputs.list.as_ref(), &shutdown);
+                Some((uid, end)) = self.tasks.next() => {
+                    self.ended(&uid, end, inputs.list.as_ref(), &shutdown);
                 }
             }
         }
@@ -159,7 +173,7 @@ impl Manager {
     fn ended(
         &mut self,
         uid: &str,
-        delay: Option<Duration>,
+        end: End,
         list: &dyn Fn() -> Vec<SandboxState>,
         shutdown: &CancellationToken,
     ) {
@@ -169,10 +183,17 @@ impl Manager {
         else {
             return;
         };
-        let Some(delay) = delay else {
-            tracing::debug!(uid, pod = key, "pod cleanup finished");
-            self.delays.remove(uid);
-            return self.start_successor(&key, uid, has_vanished, shutdown);
+        let delay = match end {
+            End::Panicked(delay) => delay,
+            End::Finished(finished) => {
+                self.delays.remove(uid);
+                return self.keep_finished(key, finished, has_vanished, shutdown);
+            }
+            End::Done => {
+                tracing::debug!(uid, pod = key, "pod cleanup finished");
+                self.delays.remove(uid);
+                return self.start_successor(&key, uid, has_vanished, shutdown);
+            }
         };
         self.delays.insert(uid.to_owned(), delay);
         // The next worker takes the pod up from its record.
@@ -197,9 +218,7 @@ impl Manager {
             PodChange::Pod(_, Some(pod)) => self.pod(&pod, shutdown),
             PodChange::Pod(key, None) => {
                 self.handles.table.journeys().remove(&key);
-                for handle in self.workers.values().filter(|handle| handle.key == key) {
-                    tell(handle, Message::Gone);
-                }
+                self.gone(&key, shutdown);
             }
             PodChange::Vanished(uid) => self.vanished(&uid),
             PodChange::Secret(key) => self.source("Secret", &key),
@@ -212,6 +231,8 @@ impl Manager {
             PodChange::Synced => {
                 if !self.synced {
                     self.synced = true;
+                    // What follows takes a pod without a worker for an orphan.
+                    self.resume_all_finished(shutdown);
                     self.stop_vanished(list, shutdown);
                     for pod in self.admission_order() {
                         self.pod(&pod, shutdown);
@@ -241,11 +262,14 @@ impl Manager {
             self.queue_resize(pod);
             return;
         }
+        let key = key(&pod.metadata);
+        if self.is_finished(&key, &uid) {
+            return self.resume_finished(key, pod, shutdown);
+        }
         let journey = self.handles.table.journeys().receive(pod, || {
             let now = self.handles.cluster.clock.now();
             (self.synced || !self.is_exempt(&uid, pod)).then_some(now)
         });
-        let key = key(&pod.metadata);
         if !self.synced && !self.adopted.contains(&uid) && !is_static(pod) {
             tracing::info!(
                 pod = key,
@@ -258,9 +282,7 @@ impl Manager {
             return;
         }
         // Another pod had the name: its object is gone, even if nobody said so.
-        for handle in self.workers.values().filter(|handle| handle.key == key) {
-            tell(handle, Message::Gone);
-        }
+        self.gone(&key, shutdown);
         // The two would write to the same volumes for as long as the other one's grace period lasts.
         let is_stopping = |handle: &Handle| handle.key == key && handle.has_vanished;
         let must_wait = self.workers.values().any(is_stopping) && !self.adopted.contains(&uid);
@@ -306,23 +328,25 @@ impl Manager {
         let task = worker.map(|worker| {
             let task = AbortOnDropHandle::new(tokio::spawn(Box::pin(worker.run(shutdown.clone()))));
             async move {
-                if let Err(Ok(panic)) = task.await.map_err(JoinError::try_into_panic) {
-                    std::panic::resume_unwind(panic);
+                match task.await.map_err(JoinError::try_into_panic) {
+                    Ok(Some(finished)) => End::Finished(finished),
+                    Ok(None) | Err(Err(_)) => End::Done,
+                    Err(Ok(panic)) => std::panic::resume_unwind(panic),
                 }
             }
         });
         let pod_key = key.clone();
         self.tasks.push(Box::pin(async move {
             if let Ok(task) = task
-                && contain(&pod_key, task).await.is_ok()
+                && let Ok(end) = contain(&pod_key, task).await
             {
-                return (name, None);
+                return (name, end);
             }
             // The pod keeps its handle meanwhile, and with it its share of the node.
             let has_recovered = began.elapsed() > RESTART.max;
             let delay = RESTART.after(if has_recovered { Duration::ZERO } else { last });
             shutdown.run_until_cancelled(sleep(delay)).await;
-            (name, Some(delay))
+            (name, End::Panicked(delay))
         }));
         let handle = Handle {
             key,
@@ -336,6 +360,17 @@ impl Manager {
         self.queue_resize(pod);
     }
 
+    /// Tells the workers of the pods with this key that their objects are gone.
+    fn gone(&mut self, key: &str, shutdown: &CancellationToken) {
+        if let Some(pod) = self.finished.get(key).cloned() {
+            self.resume_finished(key.to_owned(), &pod, shutdown);
+        }
+        for handle in self.workers.values().filter(|handle| handle.key == key) {
+            tell(handle, Message::Gone);
+        }
+    }
+
+    /// A finished pod has no grace period left, so it waits for the removal of its key, which follows.
     fn vanished(&mut self, uid: &str) {
         if let Some(handle) = self.workers.get_mut(uid) {
             handle.has_vanished = true;

@@ -14,6 +14,7 @@ mod devices;
 mod ephemeral;
 mod exits;
 mod failures;
+mod finished;
 mod handler;
 mod handles;
 mod image;
@@ -38,6 +39,7 @@ use pintle_volumes::downward::Downward;
 use pintle_volumes::{Prepared, VolumeError};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::device::Devices;
@@ -50,6 +52,7 @@ use crate::pod::record::{self, Record};
 use crate::runtime::Exit;
 use crate::status::{pod_ips, pod_status};
 
+pub use finished::Finished;
 pub use handles::{Backends, Cluster, Directories, Handles, Settings};
 pub use rehearsal::Rehearsals;
 
@@ -131,6 +134,7 @@ impl Worker {
         }
         let silent = terminal_phase(pod).is_some() && facts.never_ran();
         let running = failures::running(&facts);
+        finished::note_stored_status(&handles.cluster.status, pod, &facts);
         let (machine, first) = Machine::resume(pod.clone(), facts, &observed, now);
         let (answer, answers) = mpsc::unbounded_channel();
         let worker = Self {
@@ -164,20 +168,27 @@ impl Worker {
         self.machine.allocation()
     }
 
-    /// Runs until nothing is left of the pod, or until `shutdown`, which leaves it running.
-    pub async fn run(mut self, shutdown: CancellationToken) {
+    /// Runs until nothing is left of the pod, or until `shutdown`, which leaves it running. Returns early with a pod
+    /// that has finished and needs no worker until its object changes.
+    pub async fn run(mut self, shutdown: CancellationToken) -> Option<Finished> {
         self.correct_limits().await;
         let first = std::mem::take(&mut self.first);
         self.carry_out(first, false);
+        let linger = finished::linger(self.machine.pod());
+        let mut idle_until = None;
         while !self.machine.is_finished() {
             let wake = self.wake();
+            // Not extended by messages: most are about other pods.
+            idle_until = self
+                .is_idle()
+                .then(|| idle_until.unwrap_or_else(|| Instant::now() + linger));
             tokio::select! {
                 biased;
-                () = shutdown.cancelled() => return,
+                () = shutdown.cancelled() => return None,
                 Some(answer) = self.answers.recv() => self.answered(answer),
                 message = self.inbox.recv() => match message {
                     Some(message) => self.told(message),
-                    None => return,
+                    None => return None,
                 },
                 Some(ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     // The machine would wait for its answer for ever. The manager starts another worker.
@@ -186,10 +197,14 @@ impl Worker {
                     }
                 }
                 () = wait(wake) => self.timer(),
+                () = finished::settle(&self.handles.cluster.status, &self.uid, idle_until) => {
+                    return Some(self.into_finished());
+                }
             }
         }
         self.handles.cluster.status.forget(&self.uid);
         self.handles.table.remove(&self.uid);
+        None
     }
 
     /// How long until something is due.

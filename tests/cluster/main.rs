@@ -39,6 +39,7 @@ mod dual_stack;
 mod etcd_faults;
 mod etcdctl;
 mod fencing;
+mod finished_pods;
 mod five;
 mod foreign;
 mod full_disk;

@@ -69,6 +69,11 @@ impl Record {
         }
     }
 
+    /// Whether these facts are on disk.
+    pub fn holds(&self, facts: &Facts) -> bool {
+        self.written.as_ref() == Some(facts)
+    }
+
     /// Writes what changed.
     pub fn keep(&mut self, pod: &Arc<Pod>, facts: &Facts) -> Result<(), RecordError> {
         if self.written.is_none() {
@@ -82,7 +87,7 @@ impl Record {
             write(&self.directory.join("pod.json"), &**pod)?;
         }
         self.pod = Some(pod.clone());
-        if self.written.as_ref() != Some(facts) {
+        if !self.holds(facts) {
             write(&self.directory.join("state.json"), facts)?;
             self.written = Some(facts.clone());
         }

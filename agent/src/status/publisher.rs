@@ -251,6 +251,22 @@ impl StatusPublisher {
         self.0.entries.lock().remove(uid);
     }
 
+    /// Forgets a pod as soon as no status of it remains to be sent. A refused one still does.
+    pub async fn forget_once_stored(&self, uid: &str) {
+        let mut progress = self.0.progress.subscribe();
+        let forget = |_writes: &u64| {
+            let mut entries = self.0.entries.lock();
+            let is_unsent = |entry: &Entry| entry.is_pending() || entry.refused_until.is_some();
+            let is_stored = !entries.get(uid).is_some_and(is_unsent);
+            if is_stored {
+                entries.remove(uid);
+            }
+            is_stored
+        };
+        // `self` holds the sender.
+        drop(progress.wait_for(forget).await);
+    }
+
     /// Sends until `shutdown`.
     pub async fn run(self, control_plane: Arc<dyn ControlPlane>, shutdown: CancellationToken) {
         loop {

@@ -2,6 +2,7 @@
 
 mod cost;
 mod files;
+mod finished;
 mod panics;
 mod statuses;
 mod timing;
@@ -422,7 +423,8 @@ impl Bench {
         let (inbox, messages) = mpsc::unbounded_channel();
         let worker = Worker::build(self.handles.clone(), pod, messages);
         let mut task = JoinSet::new();
-        task.spawn(Box::pin(worker.run(agent.clone())));
+        let run = Box::pin(worker.run(agent.clone()));
+        task.spawn(async { drop(run.await) });
         (inbox, task)
     }
 

@@ -645,7 +645,12 @@ impl Inner {
         let key = change.key.clone();
         match change.resource() {
             Resource::Pod => {
-                if put(&mut self.api_pods, change).is_some() {
+                if let Some(changed) = put(&mut self.api_pods, change) {
+                    if let Some(pod) = changed {
+                        // A decoded list has capacity for four items or more, which a copy lacks: a third of a pod's size.
+                        self.api_pods
+                            .insert(key.clone(), Arc::new(Pod::clone(&pod)));
+                    }
                     news.has_api_pods = true;
                     self.merge_pod(key, news);
                 }
@@ -729,6 +734,15 @@ mod tests {
     const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"a","namespace":"d","uid":"1"},"spec":{"containers":[]}}"#;
     const SERVICE: &str =
         r#"{"apiVersion":"v1","kind":"Service","metadata":{"name":"s","namespace":"d"}}"#;
+
+    #[test]
+    fn a_pod_is_kept_without_spare_capacity() {
+        let state = ClusterState::new();
+        let pod = POD.replace("[]", r#"[{"name":"c"}]"#);
+        state.apply(&delta(5, true, vec![change(Resource::Pod, "d/a", &pod)]));
+        let pod = state.pod("d/a").unwrap();
+        assert_eq!(pod.spec.as_ref().unwrap().containers.capacity(), 1);
+    }
 
     #[test]
     fn subscription_replays_then_follows() {

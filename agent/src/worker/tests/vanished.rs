@@ -34,7 +34,7 @@ fn batch(bench: &Bench, uid: Option<&str>, snapshot: bool, revision: u64) -> Del
 }
 
 /// Runs a new manager, as an agent does, until `check` ends.
-async fn manage<T>(bench: &Bench, check: impl Future<Output = T>) -> T {
+pub(super) async fn manage<T>(bench: &Bench, check: impl Future<Output = T>) -> T {
     let ((_exits, runtime), world) = (broadcast::channel(1), bench.world.clone());
     let mut inputs = Inputs {
         changes: bench.handles.cluster.state.subscribe_pods(),
