@@ -33,6 +33,7 @@ use crate::storage::timeline::{Arrival, CommitClock, Timeline};
 use crate::storage::value::Encoded;
 
 mod cold;
+mod expiry;
 mod load;
 mod packed;
 mod protobuf;
@@ -423,18 +424,10 @@ impl ResourceCache {
                 }
             }
             let scale = (cached.objects.len() / HISTORY_OBJECTS).max(1);
-            while cached.history.len() > HISTORY_EVENTS * scale
-                || cached.history_bytes > HISTORY_BYTES * scale
-                // A revision is trimmed whole.
-                || cached.history.front().is_some_and(|it| it.entry.revision == cached.floor)
-            {
-                let Some(oldest) = cached.history.pop_front() else {
-                    break;
-                };
-                cached.history_bytes -= oldest.entry.value.len();
-                cached.floor = oldest.entry.revision;
-                cached.trimmed.push(&oldest.entry);
-            }
+            cached.trim_while(|cached, _| {
+                cached.history.len() > HISTORY_EVENTS * scale
+                    || cached.history_bytes > HISTORY_BYTES * scale
+            });
             cached.last
         };
         self.changed.send_replace(last);
@@ -442,6 +435,18 @@ impl ResourceCache {
 }
 
 impl Cached {
+    /// Removes the oldest event for as long as `is_excess` holds for its revision. A revision is trimmed whole.
+    fn trim_while(&mut self, is_excess: impl Fn(&Self, u64) -> bool) {
+        while let Some(revision) = self.history.front().map(|oldest| oldest.entry.revision)
+            && (revision == self.floor || is_excess(self, revision))
+            && let Some(oldest) = self.history.pop_front()
+        {
+            self.history_bytes -= oldest.entry.value.len();
+            self.floor = revision;
+            self.trimmed.push(&oldest.entry);
+        }
+    }
+
     /// Updates the objects by one change of the store, and says what it was.
     fn change(&mut self, change: WatchEvent, arrival: Arrival) -> Option<Event> {
         self.unreadable.remove(&change.kv.key);
@@ -667,6 +672,7 @@ impl Hub {
             () = clock.track(&store, self.revision.subscribe()) => {}
             () = self.follow(&store, &clock, &shutdown) => {}
             () = self.expire_protobuf() => {}
+            () = self.expire_history() => {}
             () = self.expire_indexes() => {}
         }
         if !shutdown.is_cancelled() {

@@ -177,7 +177,7 @@ pub(super) fn empty_hub() -> Arc<Hub> {
 }
 
 /// Writes a pod, or deletes it if `node` is `None`.
-fn write(hub: &Hub, name: &str, node: Option<&str>) {
+pub(super) fn write(hub: &Hub, name: &str, node: Option<&str>) {
     let revision = hub.revision() + 1;
     let mut event = change(&format!("{PODS}a/{name}"), node, revision);
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"nodeName": node, "containers": [{"name": "c"}]}});

@@ -10,6 +10,8 @@ use bytes::Bytes;
 use super::Entry;
 
 const MAX_RUNS: usize = 1024;
+/// A run shares its scope with one of this many before it.
+const SHARED_RUNS: usize = 8;
 
 /// Events of consecutive revisions in one namespace.
 #[derive(Debug)]
@@ -49,8 +51,13 @@ impl Trimmed {
         {
             self.floor = oldest.last;
         }
+        // A slice would keep the key of each deleted object.
+        let scope = &entry.key[..length];
+        let mut recent = self.runs.iter().rev().take(SHARED_RUNS);
+        let shared = recent.find(|run| run.scope == scope);
+        let scope = shared.map_or_else(|| Bytes::copy_from_slice(scope), |run| run.scope.clone());
         self.runs.push_back(Run {
-            scope: entry.key.slice(..length),
+            scope,
             first: entry.revision,
             last: entry.revision,
         });
