@@ -32,7 +32,8 @@ pub struct StoreConfig {
     pub join: bool,
     /// Id the cluster must have. `None` takes the one on disk, or makes one for a new store.
     pub cluster_id: Option<String>,
-    /// Memory for pages of the state database.
+    /// Memory for pages of the state database. redb never returns it, and fills it with versions that are written once
+    /// and never read. The kernel's page cache has the other pages.
     pub cache_bytes: usize,
     /// Size at which the log starts a new segment.
     pub segment_bytes: u64,
@@ -74,7 +75,7 @@ impl Default for StoreConfig {
             peer_address: String::new(),
             join: false,
             cluster_id: None,
-            cache_bytes: 8 << 20,
+            cache_bytes: 2 << 20,
             segment_bytes: 8 << 20,
             checkpoint_bytes: 16 << 20,
             log_keep_bytes: 64 << 20,

@@ -367,7 +367,10 @@ impl Keeper {
             .bookmark_due
             .get_or_insert(now + self.progress_interval);
         if due <= now {
-            self.engine.machine().hub().progress();
+            let hub = self.engine.machine().hub();
+            hub.progress();
+            // Otherwise the last burst of writes would stay in memory for as long as few others follow.
+            hub.expire(self.bookmarked);
             self.bookmarked = revision;
             self.bookmark_due = None;
         }

@@ -38,6 +38,8 @@ use crate::wal::{SyncTarget, Wal, frame};
 
 /// Bytes of applied entries kept in memory for followers that are only a little behind.
 const CACHED_BYTES: usize = 256 << 10;
+/// The same without followers. Each entry of a past burst would keep one of the allocator's slabs in use.
+const CACHED_BYTES_ALONE: usize = 16 << 10;
 /// Bytes of committed entries that may wait to be applied.
 const UNAPPLIED_BYTES: usize = 64 << 20;
 /// Bytes read from the log at once, and sent to a follower in one message.
@@ -121,9 +123,14 @@ impl Cache {
         }
     }
 
-    /// Lets go of entries that are applied, but for some.
-    fn trim(&mut self, applied: u64) {
-        while self.bytes > CACHED_BYTES && self.first().is_some_and(|first| first < applied) {
+    /// Frees the entries that are applied, except for some that followers may still need.
+    fn trim(&mut self, applied: u64, has_peers: bool) {
+        let kept = if has_peers {
+            CACHED_BYTES
+        } else {
+            CACHED_BYTES_ALONE
+        };
+        while self.bytes > kept && self.first().is_some_and(|first| first < applied) {
             self.pop_first();
         }
     }
@@ -263,7 +270,7 @@ impl LogStore {
         let applied = self.shared.machine.applied_next();
         let committed = self.shared.committed_next.load(Ordering::Acquire);
         let mut cache = self.shared.cache.lock();
-        cache.trim(applied);
+        cache.trim(applied, self.shared.group.has_peers());
         let waiting = |(entry, _): &&(RaftEntry, usize)| entry.log_id.index < committed;
         cache.bytes > UNAPPLIED_BYTES && {
             let waiting = cache.entries.iter().take_while(waiting);
@@ -573,7 +580,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 }
                 cache.push(entry, bytes);
             }
-            cache.trim(applied);
+            cache.trim(applied, has_peers);
         }
         self.announce_end();
         shared.group.progress.advance();

@@ -789,3 +789,29 @@ async fn a_store_keeps_to_its_directory_when_another_takes_the_path() {
     assert_eq!(store.revision(), revision);
     store.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn recent_events_are_freed_while_writes_are_rare() {
+    let cluster = super::simulation::Cluster::start(1, 7, |_| {}).await;
+    let store = &cluster.stores[&1];
+    let write = async |key| super::simulation::put(store, key, "1").await.unwrap();
+    let first = store.revision() + 1;
+    for _ in 0..10 {
+        write("a").await;
+    }
+    let range = crate::watch::hub::Range {
+        start: "a".into(),
+        end: "b".into(),
+    };
+    let hub = store.inner.machine.hub();
+    let is_in_memory = || {
+        hub.subscribe(&range, Some(first), false, false, None)
+            .is_some()
+    };
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(is_in_memory());
+    write("lease").await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(!is_in_memory());
+    cluster.shutdown().await;
+}

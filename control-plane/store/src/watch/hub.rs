@@ -348,6 +348,18 @@ impl Hub {
         state.last
     }
 
+    /// Frees the recent events up to this revision. A watcher that starts before it reads the tables.
+    pub(crate) fn expire(&self, revision: Revision) {
+        let mut state = self.state.lock();
+        while state
+            .ring
+            .front()
+            .is_some_and(|oldest| oldest.revision <= revision)
+        {
+            state.drop_oldest();
+        }
+    }
+
     /// Open subscriptions.
     pub(crate) fn watchers(&self) -> usize {
         self.state.lock().groups.values().map(Vec::len).sum()
@@ -368,9 +380,13 @@ impl State {
         self.ring_events += change.events.len();
         self.ring_bytes += change.bytes();
         self.ring.push_back(change);
-        while (self.ring_events > limits.ring_events || self.ring_bytes > limits.ring_bytes)
-            && let Some(oldest) = self.ring.pop_front()
-        {
+        while self.ring_events > limits.ring_events || self.ring_bytes > limits.ring_bytes {
+            self.drop_oldest();
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        if let Some(oldest) = self.ring.pop_front() {
             self.ring_events -= oldest.events.len();
             self.ring_bytes -= oldest.bytes();
             self.floor = oldest.revision;
