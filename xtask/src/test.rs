@@ -21,6 +21,7 @@ use cargo_metadata::Message;
 use clap::ValueEnum;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
+use crate::bench::churn;
 use crate::command::{find, is_root};
 use crate::preflight::{self, Needs};
 use crate::setup::Release;
@@ -326,6 +327,11 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         None if !options.includes(Part::Default) => run(&PRODUCT_TESTS),
         None => run(&XTASK).and(run(&PRODUCT_TESTS)),
     });
+    if options.full && selection.is_none() && options.includes(Part::Long) {
+        outcome = outcome.and(step("churn", || {
+            churn::run(workspace, &pintle, churn::Load::FULL)
+        }));
+    }
     if options.full && selection.is_none() && options.includes(Part::Chaos) {
         outcome = outcome.and(step("chaos", || chaos::run_short(workspace, &pintle)));
     }

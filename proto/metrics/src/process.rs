@@ -13,7 +13,7 @@ use crate::family::register_gauges;
 /// `USER_HZ`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Adds `kubernetes_build_info` for a version such as `v1.36.0`, and the current `process_*`.
+/// Adds `kubernetes_build_info` for a version such as `v1.36.0`, the current `process_*`, and the number of tasks.
 pub fn register(registry: &mut Registry, git_version: &str) {
     let mut parts = git_version.trim_start_matches('v').split('.');
     let [major, minor] = [parts.next(), parts.next()].map(Option::unwrap_or_default);
@@ -29,6 +29,12 @@ pub fn register(registry: &mut Registry, git_version: &str) {
     }
     if let Some(bytes) = resident_bytes().map(ConstGauge::new) {
         registry.register("process_resident_memory_bytes", "Resident memory", bytes);
+    }
+    // A server has two runtimes, and each serves its own page.
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        let tasks = i64::try_from(runtime.metrics().num_alive_tasks()).unwrap_or(i64::MAX);
+        let help = "Asynchronous tasks that have not ended";
+        registry.register("pintle_runtime_tasks", help, ConstGauge::new(tasks));
     }
 }
 

@@ -1,105 +1,127 @@
-//! `cargo xtask bench churn`: whether a node's memory levels off while its pods come and go.
+//! `cargo xtask bench churn`: what a server keeps after objects of many kinds have come and gone.
 //!
-//! Each round scales a Deployment up and back to zero, and then reads the memory of `pintle up`.
-//! The watch caches and the store's history fill during the first rounds, so growth is judged
-//! between the last two thirds. It is that of anonymous memory, because the kernel reclaims the binary's
-//! pages at any time, which would hide a leak in the PSS.
+//! Every count of the [`census`] must return to its value before the churn. Memory cannot, because Events stay for an
+//! hour, so it is compared with that of a restart on the same data. It is anonymous memory, because the kernel reclaims
+//! the binary's pages at any time, which would hide a leak in the PSS.
+
+mod census;
+mod round;
 
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, anyhow};
+use nix::sys::signal::Signal;
 use pintle_lab::{Node, Wait};
 
+use self::census::Census;
 use super::journey::alone;
 use super::memory::anonymous_mib;
 use super::{Figure, report};
 use crate::{images, setup};
 
-/// Longest wait for all pods to start or to disappear.
-const SCALE_TIMEOUT: Duration = Duration::from_mins(5);
-/// Lets the allocator return freed memory.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// Rounds that run at the same time.
+const CLIENTS: usize = 3;
+/// Longest wait for the counts to return.
+const RETURN_TIMEOUT: Duration = Duration::from_mins(1);
+/// Lets a restarted server finish its start, and the allocator return what that has freed.
+const RESTART_REST: Duration = Duration::from_secs(15);
+/// Of the memory after the churn over that after a restart.
+const TARGET_RATIO: f64 = 1.3;
+const MAX_RATIO: f64 = 2.0;
 
-/// The size of a run.
+/// The length of a run.
 #[derive(Clone, Copy, clap::Args)]
 pub(crate) struct Load {
-    /// How often the pods are created and deleted
-    #[arg(long, value_name = "N", default_value_t = 30)]
-    rounds: usize,
-    /// Pods per round
-    #[arg(long, value_name = "N", default_value_t = 110)]
-    pods: usize,
-    /// Delete each round's Events (the default)
-    #[arg(long, conflicts_with = "keep_events")]
-    delete_events: bool,
-    /// Let Events accumulate, as they do for an hour; memory growth then has no limit
-    #[arg(long)]
-    keep_events: bool,
+    /// How long the churn lasts
+    #[arg(long, value_name = "N", default_value_t = Load::FULL.seconds)]
+    seconds: u64,
+    /// Seconds from its end until the memory is read; the watch cache keeps events for up to 90
+    #[arg(long, value_name = "N", default_value_t = Load::FULL.rest)]
+    rest: u64,
+}
+
+impl Load {
+    /// That of `cargo xtask test --full`.
+    pub(crate) const FULL: Self = Self {
+        seconds: 900,
+        rest: 100,
+    };
 }
 
 /// Measures and reports.
 pub(crate) fn run(workspace: &Path, pintle: &Path, load: Load) -> Result<()> {
-    let Load { rounds, pods, .. } = load;
-    let delete_events = load.delete_events || !load.keep_events;
-    ensure!(rounds >= 3, "invalid --rounds: expected at least 3");
     setup::run_setup(workspace)?;
-    let (node, _) = alone::start(workspace, pintle)?;
+    let (mut node, _) = alone::start(workspace, pintle)?;
     node.import(&images::run(workspace)?)?;
-    node.kubectl("create deployment churn --image=nginx:1.27")?;
-    let pid = node.pid()?.as_raw().try_into()?;
-    let (mut memory, mut files) = (Vec::new(), Vec::new());
-    for round in 1..=rounds {
-        let began = Instant::now();
-        scale(&node, pods)?;
-        let peak = anonymous_mib(pid)?;
-        scale(&node, 0)?;
-        if delete_events {
-            node.kubectl("delete --raw /api/v1/namespaces/default/events")?;
-        }
-        std::thread::sleep(SETTLE_TIME);
-        let level = anonymous_mib(pid)?;
-        let open = std::fs::read_dir(format!("/proc/{pid}/fd"))?.count();
-        println!(
-            "round {round}: {peak:.1} MiB with {pods} pods, {level:.1} MiB and {open} open files without ({:.0?})",
-            began.elapsed()
-        );
-        memory.push(level);
-        files.push(open as f64);
-    }
-    let figure = |name: &str, unit, samples, must| Figure {
-        must,
-        ..Figure::new(name, unit, samples)
-    };
-    let (grown, opened) = (vec![growth(&memory)], vec![growth(&files)]);
-    let figures = [
-        figure("anonymous memory after each round", "MiB", memory, None),
-        figure(
-            "memory growth per round",
-            "MiB",
-            grown,
-            delete_events.then_some(0.5),
-        ),
-        figure("open files growth per round", "files", opened, Some(0.5)),
+    let empty = memory(&node)?;
+    // Much is created at its first use, and stays.
+    let rounds = AtomicU32::new(0);
+    churn(&node, &rounds, Duration::ZERO)?;
+    let before = Census::once_steady(&node)?;
+    let keys_before = census::store_keys(&node, usize::MAX)?;
+
+    churn(&node, &rounds, Duration::from_secs(load.seconds))?;
+    let busy = memory(&node)?;
+    println!("churn: {} rounds, {busy:.1} MiB", rounds.into_inner());
+    thread::sleep(Duration::from_secs(load.rest));
+    let rested = memory(&node)?;
+    let after = Census::once_back_to(&node, &before)?;
+    node.restart(Signal::SIGTERM)?;
+    thread::sleep(RESTART_REST);
+    let restarted = memory(&node)?;
+    // Last, because it reads the whole store and deletes the history.
+    let keys_after = census::store_keys(&node, keys_before)?;
+
+    let mib = |name, value| Figure::new(name, "MiB", vec![value]);
+    let mut figures = vec![
+        mib("anonymous memory, empty", empty),
+        mib("anonymous memory, at the end of the churn", busy),
+        mib("anonymous memory, after the rest", rested),
+        mib("anonymous memory, after a restart", restarted),
+        Figure {
+            aim: Some(TARGET_RATIO),
+            must: Some(MAX_RATIO),
+            ..Figure::new(
+                "after the rest / after a restart",
+                "times",
+                vec![rested / restarted],
+            )
+        },
+        Figure {
+            must: Some(keys_before as f64),
+            ..Figure::new("store keys", "", vec![keys_after as f64])
+        },
     ];
+    figures.extend(after.figures(&before));
     report(workspace, "churn", &figures)
 }
 
-/// The slope between the means of the last two thirds.
-fn growth(samples: &[f64]) -> f64 {
-    let third = samples.len() / 3;
-    let mut sums = samples.rchunks(third).map(|it| it.iter().sum::<f64>());
-    let (last, before) = (sums.next().unwrap_or(0.0), sums.next().unwrap_or(0.0));
-    (last - before) / (third * third) as f64
+fn memory(node: &Node) -> Result<f64> {
+    anonymous_mib(node.pid()?.as_raw().try_into()?)
 }
 
-/// Waits until there are exactly so many pods, all running.
-fn scale(node: &Node, pods: usize) -> Result<()> {
-    node.kubectl(&format!("scale deployment churn --replicas={pods}"))?;
-    let wait = Wait::up_to(SCALE_TIMEOUT).every(Duration::from_millis(500));
-    wait.retry(&format!("{pods} running pods"), || {
-        let phases = node.kubectl("get pods -o jsonpath={.items[*].status.phase}")?;
-        ensure!(phases.split_whitespace().eq(vec!["Running"; pods]), phases);
-        Ok(())
+/// Each client runs at least one round, and begins further ones for this long.
+fn churn(node: &Node, rounds: &AtomicU32, length: Duration) -> Result<()> {
+    let began = Instant::now();
+    let client = || loop {
+        let number = rounds.fetch_add(1, Ordering::Relaxed);
+        round::run(node, number).with_context(|| format!("round {number} failed"))?;
+        if began.elapsed() >= length {
+            return Ok(());
+        }
+    };
+    thread::scope(|scope| {
+        let clients = [(); CLIENTS].map(|()| scope.spawn(client));
+        clients.into_iter().try_for_each(|client| {
+            let joined = client.join();
+            joined.unwrap_or_else(|_panic| Err(anyhow!("a client panicked")))
+        })
     })
+}
+
+fn until_returned() -> Wait {
+    Wait::up_to(RETURN_TIMEOUT).every(Duration::from_secs(2))
 }

@@ -13,7 +13,7 @@ const NETWORKS: &str = "test(/^(topologies|judge)::/)";
 pub(crate) enum Part {
     /// The lints and the tests of the default run
     Default,
-    /// Soaks, kill loops and the other long tests
+    /// Soaks, kill loops, the other long tests, and `cargo xtask bench churn`
     Long,
     /// Operators, Prometheus, PostgreSQL, the restore drill, Chromium and the comparisons with kube-apiserver
     Programs,
