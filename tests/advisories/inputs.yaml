@@ -238,7 +238,7 @@
     This is unavoidable, because only a machine knows its links, and its report is the same as that of an honest node with a link of its own.
   affected: true
   tests:
-    - control-plane/controllers/src/service/load_balancer.rs::with_trusted_nodes_a_false_subnet_or_term_takes_no_address
+    - control-plane/controllers/src/service/announcers.rs::with_trusted_nodes_a_false_subnet_or_term_takes_no_address
     - proto/kube-types/src/announce.rs::the_controller_assigns_only_what_nodes_cannot_elect
     - agent/datapath/src/network/announce/plan/tests.rs::only_the_link_with_the_subnet_announces_an_elected_address
 - input: Node annotation pintle.io/bgp, and the session report that sets it
