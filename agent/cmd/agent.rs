@@ -104,7 +104,7 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
     if args.reconfigure {
         last_ip::forget(&agent_dir).context("failed to drop the stored node IP")?;
     }
-    let agent = Agent::build(config).await?;
+    let agent = Agent::build(config, None).await?;
     let warnings = crate::check::warnings;
     node::serve(settings, None, agent, started_at, ready, warnings).await
 }

@@ -38,7 +38,7 @@ pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> 
     node::directory("data-dir", &settings.data_dir)?;
     pintle_view::formats::check(&config.agent_dir(), &settings.run_dir)?;
     settings.save()?;
-    let agent = Agent::build(config).await?;
+    let agent = Agent::build(config, None).await?;
     // `pintle check` is about nodes.
     node::serve(settings, None, agent, started_at, ready, |_| Vec::new()).await
 }

@@ -2,7 +2,7 @@
 //!
 //! Nothing on the host changes before every check has passed. The control plane is built
 //! first because the agent joins it as any node would: with a token, over its port. At a restart
-//! the agent does not wait for a control plane that lacks its quorum.
+//! the agent does not wait for a control plane that lacks its quorum. After a reboot, the BPF verifier runs beside both.
 
 use std::net::SocketAddr;
 use std::time::SystemTime;
@@ -104,6 +104,10 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
         run_dir.undo();
         return Err(error.into());
     }
+    let preload = Agent::preload(&node::offline_agent_config(
+        &settings,
+        host.cgroup_root.clone(),
+    ));
     node::directory("data-dir", &settings.data_dir)?;
 
     // A server that has just joined may wait long for its control plane.
@@ -132,7 +136,7 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     if up.reconfigure {
         last_ip::forget(&data_dir.join("agent")).context("failed to drop the stored node IP")?;
     }
-    let agent = Agent::build(agent_config(&settings, &config, host.cgroup_root)?).await?;
+    let agent = Agent::build(agent_config(&settings, &config, host.cgroup_root)?, preload).await?;
     node::serve(
         settings,
         Some(launch),

@@ -30,7 +30,7 @@ use pintle_datapath::observe::flows::FlowReader;
 use pintle_datapath::observe::traffic::Collector;
 use pintle_datapath::observe::{Drops, FlowStream, Flows, Traffic};
 use pintle_datapath::reconcile::{Networking, Observer, Reconcilers, firewall};
-use pintle_datapath::service::{DataPathError, ServiceConfig, ServiceProxy, default_memory};
+use pintle_datapath::service::{DataPathError, LoadingProxy, Preload};
 use pintle_kube_types::version::GIT_VERSION;
 use pintle_proto::admin::{Drop, PodSummary};
 use pintle_proto::node::Delta;
@@ -49,7 +49,7 @@ use crate::config::AgentConfig;
 use crate::device::{CheckpointError, Devices, DraDrivers};
 use crate::eviction::measure::Meter;
 use crate::failures::Failures;
-use crate::host::{self, HostInfo};
+use crate::host::HostInfo;
 use crate::image::{ImageConfig, ImageError, ImageStore};
 use crate::manager::{Inputs, Manager};
 use crate::node::object::NodeFacts;
@@ -187,7 +187,7 @@ struct Inner {
 /// The tasks that `run` starts.
 struct Parts {
     link: Link,
-    service: ServiceProxy,
+    service: LoadingProxy,
     events: Events,
     streams: StreamRequests,
     flows: FlowReader,
@@ -208,8 +208,13 @@ fn create_directory(path: PathBuf) -> Result<(), AgentError> {
 }
 
 impl Agent {
+    /// Starts to load the BPF programs for [`build`](Self::build), if the instance has none. It changes nothing on the host.
+    pub fn preload(config: &AgentConfig) -> Option<Preload> {
+        network::preload(config)
+    }
+
     /// Prepares every room; touches no pod.
-    pub async fn build(config: AgentConfig) -> Result<Self, AgentError> {
+    pub async fn build(config: AgentConfig, preload: Option<Preload>) -> Result<Self, AgentError> {
         formats::check(&config.agent_dir(), &config.run_dir)?;
         // Before the directory exists by which an upgraded node is recognized.
         if !config.pods_dir().exists() {
@@ -238,23 +243,8 @@ impl Agent {
         let images = ImageStore::open(image_config(&config)).await?;
         let network = network::config(&config)?;
         let pod_ips = network.cluster_cidr;
-        let service = ServiceProxy::build(&ServiceConfig {
-            attach_cgroup: config.cgroup_root.clone(),
-            bpffs_dir: config.bpffs_dir.clone(),
-            node_name: config.node_name.clone(),
-            rollback: config.rollback.clone(),
-            map_memory: config
-                .settings
-                .data_path_memory
-                .unwrap_or_else(|| default_memory(host::memory())),
-            dual_stack: config.is_dual_stack(),
-            cluster_ips: network.service_cidr,
-            pod_ips,
-            instance_id: config.instance_id.clone(),
-            host_firewall: firewall::initial_mode(&network),
-            masquerade: config.settings.masquerade,
-            xdp: config.settings.xdp,
-        })?;
+        let service = network::service_config(&config, &network, firewall::initial_mode(&network));
+        let service = LoadingProxy::new(service, preload)?;
         let state = ClusterState::new();
         let (link, session, streams) =
             Link::build(link_config(&config)?, state.clone(), clock.clone())?;
@@ -448,7 +438,8 @@ impl Agent {
                 snapshot: true,
                 ..Delta::default()
             });
-            (inner.reconcilers).start(parts.service, parts.flows, pods, supervisor);
+            let start = |service| (inner.reconcilers).start(service, parts.flows, pods, supervisor);
+            parts.service.finish(start).await?;
             self.start_readiness(HealthReport::has_network, supervisor);
             return Ok(());
         }
@@ -479,14 +470,21 @@ impl Agent {
             broadcast.clone(),
             supervisor,
         );
-        let traffic = (parts.traffic, parts.service.data_path());
-        (inner.reconcilers).start(parts.service, parts.flows, pods, supervisor);
+        let is_loaded = parts.service.is_loaded();
+        let mut network = Some(Box::pin(parts.service.finish(|service| {
+            let traffic = (parts.traffic, service.data_path());
+            (inner.reconcilers).start(service, parts.flows, pods, supervisor);
+            let component = supervisor.component("node/flow-counts");
+            component.restart_with(traffic, |mut state| async move {
+                let (collector, data_path) = &mut *state;
+                collector.run(data_path).await;
+            });
+        })));
+        // Otherwise it comes last, so that the node registers and gets its `podCIDR` while the verifier runs.
+        if let Some(network) = network.take_if(|_| is_loaded) {
+            network.await?;
+        }
         self.start_node_ip(broadcast, supervisor);
-        let component = supervisor.component("node/flow-counts");
-        component.restart_with(traffic, |mut state| async move {
-            let (collector, data_path) = &mut *state;
-            collector.run(data_path).await;
-        });
         let handles = Arc::new(self.worker_handles(&inner.status, control_plane.clone(), &clock));
         let failures = handles.failures.clone();
         let component = supervisor.component("node/failures");
@@ -503,7 +501,6 @@ impl Agent {
             .into_handler();
         let manager =
             Manager::new(handles, inner.view.health.clone()).on_boot(inner.fencing.boot());
-        self.start_pods(manager, inputs, supervisor);
         let streams = Streams::new(
             inner.runtime.clone(),
             inner.table.clone(),
@@ -519,6 +516,11 @@ impl Agent {
             streams.run(requests).await;
         });
         self.start_heartbeat(supervisor, clock);
+        if let Some(network) = network {
+            network.await?;
+        }
+        // The node is not Ready without the pod manager, so not before the verifier has accepted all programs.
+        self.start_pods(manager, inputs, supervisor);
         self.start_readiness(|it| it.announced, supervisor);
         Ok(())
     }

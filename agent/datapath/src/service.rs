@@ -22,6 +22,7 @@ mod exposed;
 pub(crate) mod health_check;
 mod hook;
 mod host_ports;
+mod loading;
 mod local_endpoints;
 mod log;
 mod orphans;
@@ -79,13 +80,14 @@ pub use arrivals::ServiceBackends;
 #[cfg(test)]
 pub(crate) use datapath::MAX_PER_POD;
 pub use datapath::probe::{lacks_context_types, probe_programs};
-pub use datapath::{DataPath, Filtering, PodLink};
+pub use datapath::{DataPath, Filtering, PodLink, Preload};
 pub(crate) use datapath::{
     Isolation, PortPrefix, RemoteRange, Variants, domain_selector, split_key,
 };
 pub use error::DataPathError;
 pub(crate) use exposed::ExposedPort;
 pub use hook::has_tcx;
+pub use loading::LoadingProxy;
 pub(crate) use local_endpoints::local_endpoints;
 pub(crate) use own_addresses::{OwnAddresses, Rivals, UsedPorts};
 pub use peers::{PeerAddresses, PeerRole};
@@ -197,37 +199,51 @@ pub struct ServiceHandle {
     sandboxes: Arc<Mutex<HashMap<String, Arc<Pod>>>>,
 }
 
-impl ServiceProxy {
-    /// Loads the programs, adopting maps and links that are pinned already.
-    pub fn build(config: &ServiceConfig) -> Result<Self, DataPathError> {
-        Ok(Self::of(DataPath::open(config)?, config))
-    }
+/// A handle, and the receivers of what is sent through it.
+#[derive(Debug)]
+struct Channels {
+    handle: ServiceHandle,
+    changes: mpsc::UnboundedReceiver<ClusterChange>,
+    queries: mpsc::Receiver<Query>,
+}
 
-    fn of(data_path: DataPath, config: &ServiceConfig) -> Self {
+impl Channels {
+    fn new(config: &ServiceConfig) -> Self {
         let (sender, changes) = mpsc::unbounded_channel();
         let (query_sender, queries) = mpsc::channel(QUEUED_QUERIES);
+        let handle = ServiceHandle {
+            changes: sender,
+            queries: query_sender,
+            uplink: watch::Sender::default(),
+            peers: watch::Sender::default(),
+            reserved: watch::Sender::default(),
+            own_addresses: watch::Sender::default(),
+            api: watch::Sender::default(),
+            firewall: watch::Sender::new(config.host_firewall),
+            status: watch::Sender::default(),
+            served: watch::Sender::default(),
+            frontends: watch::Sender::default(),
+            sandboxes: Arc::default(),
+        };
+        Self {
+            handle,
+            changes,
+            queries,
+        }
+    }
+}
+
+impl ServiceProxy {
+    fn of(data_path: DataPath, config: &ServiceConfig, channels: Channels) -> Self {
         Self {
             data_path,
             node_name: config.node_name.clone(),
             sizes: sizes::within(config.map_memory, config.dual_stack),
             events: None,
             reachability: Reachability::default(),
-            handle: ServiceHandle {
-                changes: sender,
-                queries: query_sender,
-                uplink: watch::Sender::default(),
-                peers: watch::Sender::default(),
-                reserved: watch::Sender::default(),
-                own_addresses: watch::Sender::default(),
-                api: watch::Sender::default(),
-                firewall: watch::Sender::new(config.host_firewall),
-                status: watch::Sender::default(),
-                served: watch::Sender::default(),
-                frontends: watch::Sender::default(),
-                sandboxes: Arc::default(),
-            },
-            changes,
-            queries,
+            handle: channels.handle,
+            changes: channels.changes,
+            queries: channels.queries,
         }
     }
 

@@ -10,6 +10,7 @@ pub(crate) mod bpf;
 pub(crate) mod clock;
 pub(crate) mod netns;
 pub(crate) mod packet;
+pub(crate) mod sched;
 pub(crate) mod x_tables;
 
 pub(crate) use pintle_host::sys::watch;

@@ -3,12 +3,15 @@
 use std::error::Error;
 
 use pintle_datapath::cidr::ClusterCidr;
+use pintle_datapath::links::HostFirewall;
 use pintle_datapath::reconcile::{self, Config};
+use pintle_datapath::service::{Preload, ServiceConfig, default_memory};
 use pintle_macros::async_trait;
 use tokio::sync::mpsc;
 
 use super::AgentError;
 use crate::config::AgentConfig;
+use crate::host;
 use crate::pod::Message;
 use crate::runtime::Runtime;
 
@@ -40,6 +43,38 @@ pub(super) fn config(config: &AgentConfig) -> Result<Config, AgentError> {
         was_forwarding: pintle_datapath::service::is_pinned(&config.bpffs_dir),
         rollback: config.rollback.clone(),
     })
+}
+
+pub(super) fn service_config(
+    config: &AgentConfig,
+    network: &Config,
+    host_firewall: HostFirewall,
+) -> ServiceConfig {
+    let map_memory = config.settings.data_path_memory;
+    ServiceConfig {
+        attach_cgroup: config.cgroup_root.clone(),
+        bpffs_dir: config.bpffs_dir.clone(),
+        node_name: config.node_name.clone(),
+        rollback: config.rollback.clone(),
+        map_memory: map_memory.unwrap_or_else(|| default_memory(host::memory())),
+        dual_stack: config.is_dual_stack(),
+        cluster_ips: network.service_cidr,
+        pod_ips: network.cluster_cidr,
+        instance_id: config.instance_id.clone(),
+        host_firewall,
+        masquerade: config.settings.masquerade,
+        xdp: config.settings.xdp,
+    }
+}
+
+/// Invalid settings are left to the agent's construction, which reports them.
+pub(super) fn preload(agent: &AgentConfig) -> Option<Preload> {
+    // The programs do not depend on the firewall's mode.
+    Preload::start(&service_config(
+        agent,
+        &config(agent).ok()?,
+        HostFirewall::Auto,
+    ))
 }
 
 pub(super) struct Pods {

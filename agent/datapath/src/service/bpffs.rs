@@ -3,9 +3,13 @@
 //! Watches nothing. Mounts bpffs where it is missing and removes pins. Who reacts next: the
 //! kernel, which frees what no pin and no process holds any more.
 
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, UnmountFlags, fsconfig_create, fsmount,
+    fsopen,
+};
 
 use super::error::DataPathError;
 
@@ -14,6 +18,33 @@ const USUAL: &str = "/sys/fs/bpf";
 /// Source of mounts made here, by which they are told from those of others.
 const SOURCE: &str = "pintle-bpf";
 const BPF_FS_MAGIC: i64 = 0xcafe_4a11;
+const DESCRIPTORS: &str = "/proc/self/fd";
+
+/// A bpffs that has no mount point, and ends with this value.
+#[derive(Debug)]
+pub(super) struct Private(OwnedFd);
+
+impl Private {
+    pub(super) fn new() -> Result<Self, DataPathError> {
+        let mounted = fsopen("bpf", FsOpenFlags::FSOPEN_CLOEXEC).and_then(|context| {
+            fsconfig_create(&context)?;
+            fsmount(
+                &context,
+                FsMountFlags::FSMOUNT_CLOEXEC,
+                MountAttrFlags::empty(),
+            )
+        });
+        mounted.map(Self).map_err(|errno| DataPathError::Mount {
+            path: DESCRIPTORS.into(),
+            source: errno.into(),
+        })
+    }
+
+    /// For pins. It is below the root, where the kernel puts files of its own.
+    pub(super) fn directory(&self) -> PathBuf {
+        format!("{DESCRIPTORS}/{}/pins", self.0.as_raw_fd()).into()
+    }
+}
 
 /// Makes sure that `directory` will be on a bpffs.
 pub(super) fn mount_for(directory: &Path) -> Result<(), DataPathError> {

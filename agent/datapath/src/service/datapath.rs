@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! <bpffs_dir>/v<ABI>/… lasting/…                                 maps, see `pins`
+//! <bpffs_dir>/programs/…                                         programs, see `reuse`
 //! <bpffs_dir>/links/connect4 …                                   cgroup links
 //! <bpffs_dir>/links/dns                                          the network namespace's sk_lookup link
 //! <bpffs_dir>/links/pod-<interface>                              TCX links (Linux 6.6), or those of netkit
@@ -31,11 +32,14 @@ mod growth;
 mod host_flows;
 mod isolation;
 mod links;
+mod load;
 mod outside;
 mod places;
+mod preload;
 pub(crate) mod probe;
 mod release;
 mod resize;
+mod reuse;
 mod samples;
 mod service_cidrs;
 mod verify;
@@ -67,7 +71,7 @@ use super::table::{Op, Table};
 use super::tables::Tables;
 use super::xdp::Attachment;
 use super::{ServiceConfig, bpffs, btf, pins, sizes};
-use crate::cidr::{Address, ClusterCidr};
+use crate::cidr::Address;
 use crate::links::Masquerade;
 use crate::sys::{self, bpf};
 use aliases::AliasMaps;
@@ -83,8 +87,10 @@ use host_flows::HostFlowMaps;
 use isolation::{Isolated, PolicyMaps};
 pub(crate) use isolation::{Isolation, PortPrefix, RemoteRange};
 use links::LinkMaps;
+use load::Parameters;
 pub(super) use outside::{FurtherAddresses, Outside, Reach};
 use places::PlacesMap;
+pub use preload::Preload;
 pub(super) use release::remove_frontends;
 
 /// Owner of the host's network namespace.
@@ -270,56 +276,15 @@ impl DataPath {
         classifiers: &[&'static str],
     ) -> Result<Self, DataPathError> {
         bpffs::mount_for(&config.bpffs_dir)?;
-        let links_dir = config.bpffs_dir.join("links");
-        std::fs::create_dir_all(&links_dir).map_err(|source| DataPathError::CreateDirectory {
-            path: links_dir,
-            source,
-        })?;
+        let parameters = Parameters::of(config);
+        let mut ebpf = parameters.load(&config.bpffs_dir, object, classifiers)?;
+        pins::create_directory(&config.bpffs_dir.join("links"))?;
         let has_pods = !pins::has_others(&config.bpffs_dir);
-        let sizes = sizes::within(config.map_memory, config.dual_stack);
-        let sizes = sizes::for_cpus(sizes, aya::util::online_cpus().map_or(1, |it| it.len()));
-        resize::resize(&config.bpffs_dir, &sizes)?;
-        let mut loader = pins::loader(&config.bpffs_dir)?;
-        for (map, entries) in &sizes {
-            loader.map_max_entries(map, sizes::first(map, *entries));
-        }
-        // aya refuses a pinned map of another capacity, such as one that has grown or that an earlier release sized.
-        let pinned = pins::capacities(&config.bpffs_dir);
-        for (map, capacity) in &pinned {
-            loader.map_max_entries(map, *capacity);
-        }
-        let dual_stack = u32::from(config.dual_stack);
-        loader.override_global(program::DUAL_STACK, &dual_stack, true);
-        let masquerades = u32::from(config.masquerade == Masquerade::Ebpf);
-        loader.override_global(pintle_ebpf_abi::link::MASQUERADE, &masquerades, true);
-        let octets = |range: ClusterCidr| {
-            let ClusterCidr { v4, v6 } = range;
-            let v4 = [v4.network(), v4.netmask()].map(|address| address.octets());
-            let v6 = v6.map(|v6| [v6.network(), v6.netmask()].map(|address| address.octets()));
-            (v4, v6)
-        };
-        let (cluster_ips, cluster_ips_6) = octets(config.cluster_ips);
-        let (pod_ips, pod_ips_6) = octets(config.pod_ips);
-        loader.override_global(program::CLUSTER_IPS, &cluster_ips, true);
-        loader.override_global(program::POD_IPS, &pod_ips, true);
-        for (name, range) in [
-            (program::CLUSTER_IPS_6, &cluster_ips_6),
-            (program::POD_IPS_6, &pod_ips_6),
-        ] {
-            if let Some(range) = range {
-                loader.override_global(name, range, true);
-            }
-        }
-        let mut ebpf = loader
-            .load(object)
-            .map_err(|source| DataPathError::Load(Box::new(source)))?;
-        let prepared = Tables::at(&config.bpffs_dir).prepare(config.map_memory);
-        prepared.map_err(|source| map_error(pintle_ebpf_abi::table::TABLES, source))?;
         let log = ProgramLog::of(&mut ebpf);
         let mut maps = Maps {
             frontends: take(&mut ebpf, map::FRONTENDS)?,
             backends: take(&mut ebpf, map::BACKENDS)?,
-            slots: Slots::new(&config.bpffs_dir, &sizes),
+            slots: Slots::new(&config.bpffs_dir, &parameters.sizes),
             places: take(&mut ebpf, map::PLACES)?,
             sources: take(&mut ebpf, map::SOURCES)?,
             sources_6: take(&mut ebpf, map::SOURCES_6)?,
@@ -343,8 +308,6 @@ impl DataPath {
         let aliases = AliasBook::default();
         aliases.adopt(maps.aliases.read()?);
         maps.set_namespace(HOST, own_namespace()?)?;
-        // The kernel makes each change of a slot wait for milliseconds.
-        verify::load(&mut ebpf, classifiers, || maps.slots.fill())?;
         let xdp = Attachment::new(config, take(&mut ebpf, map::XDP_PAUSED)?);
         let data_path = Self {
             inner: Arc::new(Inner {

@@ -39,6 +39,9 @@ pub enum DataPathError {
     /// The kernel does not take the object.
     #[error("failed to load the BPF programs; hint: Linux 6.1 or newer is required")]
     Load(#[source] Box<EbpfError>),
+    /// The thread that loads it has panicked.
+    #[error("failed to wait for the BPF programs")]
+    Loader(#[source] tokio::task::JoinError),
     /// The object lacks a program or map that this program knows.
     #[error(
         "the BPF object embedded in `pintle` is out of date: `{0}` is missing; hint: rebuild with `cargo xtask build`"

@@ -39,10 +39,7 @@ pub(super) fn of_every_version(bpffs_dir: &Path, map: &str) -> impl Iterator<Ite
 pub(super) fn loader(bpffs_dir: &Path) -> Result<EbpfLoader<'static>, DataPathError> {
     let versioned = bpffs_dir.join(current());
     for path in [&versioned, &bpffs_dir.join(LASTING_DIR)] {
-        std::fs::create_dir_all(path).map_err(|source| DataPathError::CreateDirectory {
-            path: path.clone(),
-            source,
-        })?;
+        create_directory(path)?;
     }
     let mut loader = EbpfLoader::new();
     loader.default_map_pin_directory(versioned);
@@ -53,22 +50,45 @@ pub(super) fn loader(bpffs_dir: &Path) -> Result<EbpfLoader<'static>, DataPathEr
     Ok(loader)
 }
 
+pub(super) fn create_directory(path: &Path) -> Result<(), DataPathError> {
+    std::fs::create_dir_all(path).map_err(|source| DataPathError::CreateDirectory {
+        path: path.to_owned(),
+        source,
+    })
+}
+
+/// Pins all objects below one directory below another too, which may be on another bpffs.
+pub(super) fn copy(from: &Path, to: &Path) -> Result<(), DataPathError> {
+    create_directory(to)?;
+    for entry in std::fs::read_dir(from).map_err(|source| pin_error(to, source))? {
+        let entry = entry.map_err(|source| pin_error(to, source))?;
+        let pin = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            copy(&entry.path(), &pin)?;
+        } else if !pin.exists() {
+            bpf::obj_get(&entry.path())
+                .and_then(|object| bpf::obj_pin(object.as_fd(), &pin))
+                .map_err(|source| pin_error(&pin, source))?;
+        }
+    }
+    Ok(())
+}
+
+/// The pins in a directory, by name.
+pub(super) fn named(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
+    entries(directory).filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path)))
+}
+
 /// The maps of this version that are there, by name; `None`: there are none.
 pub(crate) fn present(bpffs_dir: &Path) -> Option<Vec<(String, PathBuf)>> {
     let versioned = bpffs_dir.join(current());
     if !versioned.is_dir() {
         return None;
     }
-    let named = |path: PathBuf| Some((path.file_name()?.to_str()?.to_owned(), path));
     let lasting = LASTING.iter().map(|(map, _)| (*map, of(bpffs_dir, map)));
     let lasting = lasting.filter(|(_, path)| path.exists());
     let lasting = lasting.map(|(map, path)| (map.to_owned(), path));
-    Some(
-        entries(&versioned)
-            .filter_map(named)
-            .chain(lasting)
-            .collect(),
-    )
+    Some(named(&versioned).chain(lasting).collect())
 }
 
 /// The capacity of each map that is [`present`]. One that cannot be read is left to the loader, which reports it.

@@ -8,7 +8,7 @@ use aya::programs::SkLookup;
 
 use super::{DataPath, DataPathError, map_error, pin_error, pin_link, remove_pin};
 
-const MAP: &str = "DNS_SOCKETS";
+pub(super) const MAP: &str = "DNS_SOCKETS";
 const PROGRAM: &str = "steer_dns";
 
 impl DataPath {

@@ -1,14 +1,11 @@
 //! Asks the kernel's verifier whether it accepts the programs. Nothing is attached, and the maps vanish afterwards.
 
 use std::borrow::Cow;
-use std::os::fd::AsRawFd as _;
-use std::path::PathBuf;
 
 use aya::Ebpf;
 use pintle_ebpf_abi::program;
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
-use super::{DataPathError, OBJECT, btf, classifier, pins, sizes, verify};
+use super::{DataPathError, OBJECT, bpffs, btf, classifier, pins, sizes, verify};
 
 /// The BPF object as this kernel needs it.
 pub(super) fn object() -> Result<Cow<'static, [u8]>, DataPathError> {
@@ -23,7 +20,7 @@ pub(super) fn object() -> Result<Cow<'static, [u8]>, DataPathError> {
 pub fn probe_programs(dual_stack: bool) -> Result<(), DataPathError> {
     verify::load(
         &mut with_own_maps(&object()?, dual_stack)?,
-        &verify::CLASSIFIERS,
+        &verify::with_cgroup(&verify::CLASSIFIERS),
         || Ok(()),
     )
 }
@@ -41,23 +38,11 @@ pub(super) fn refuses_contexts(object: &[u8]) -> bool {
     })
 }
 
-/// The loader must pin the maps, so it gets a bpffs that has no mount point and ends with its descriptor.
+/// The loader must pin the maps, so it gets a bpffs of its own.
 fn with_own_maps(object: &[u8], dual_stack: bool) -> Result<Ebpf, DataPathError> {
-    let bpffs = fsopen("bpf", FsOpenFlags::FSOPEN_CLOEXEC).and_then(|context| {
-        fsconfig_create(&context)?;
-        fsmount(
-            &context,
-            FsMountFlags::FSMOUNT_CLOEXEC,
-            MountAttrFlags::empty(),
-        )
-    });
-    let descriptors = PathBuf::from("/proc/self/fd");
-    let bpffs = bpffs.map_err(|errno| DataPathError::Mount {
-        path: descriptors.clone(),
-        source: errno.into(),
-    })?;
+    let bpffs = bpffs::Private::new()?;
     let global = u32::from(dual_stack);
-    let mut loader = pins::loader(&descriptors.join(bpffs.as_raw_fd().to_string()))?;
+    let mut loader = pins::loader(&bpffs.directory())?;
     for (map, entries) in sizes::within(0, dual_stack) {
         loader.map_max_entries(map, entries);
     }

@@ -67,7 +67,7 @@ impl DataPath {
     }
 
     /// The original stays open for the programs that are loaded later.
-    fn duplicate(&self, name: &'static str) -> Result<MapData, DataPathError> {
+    pub(super) fn duplicate(&self, name: &'static str) -> Result<MapData, DataPathError> {
         let loaded = self.inner.loaded.lock();
         let Some(Map::Array(data) | Map::RingBuf(data)) = loaded.ebpf.map(name) else {
             return Err(DataPathError::Missing(name));

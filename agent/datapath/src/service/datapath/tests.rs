@@ -4,6 +4,7 @@ mod packets;
 mod peers;
 mod reserved;
 mod retry;
+mod reuse;
 mod sockets;
 mod without_btf;
 

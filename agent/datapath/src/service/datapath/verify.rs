@@ -4,7 +4,7 @@
 use std::thread;
 
 use aya::Ebpf;
-use aya::programs::{Program, SchedClassifier};
+use aya::programs::Program;
 use parking_lot::Mutex;
 use pintle_ebpf_abi::program;
 
@@ -25,15 +25,20 @@ pub(super) const CLASSIFIERS: [&str; 5] = [
 /// Most unit tests use few classifiers, and load those at their first use.
 pub(super) const AT_START: &[&str] = if cfg!(test) { &[] } else { &CLASSIFIERS };
 
-/// Loads these classifiers and the programs of the cgroup. `meanwhile` is for work that mostly waits.
+/// These classifiers and the programs of the cgroup.
+pub(super) fn with_cgroup(classifiers: &[&'static str]) -> Vec<&'static str> {
+    [classifiers, &program::CGROUP].concat()
+}
+
+/// Loads these programs. `meanwhile` is for work that mostly waits.
 pub(super) fn load(
     ebpf: &mut Ebpf,
-    classifiers: &[&'static str],
+    names: &[&'static str],
     meanwhile: impl FnOnce() -> Result<(), DataPathError>,
 ) -> Result<(), DataPathError> {
     let mut all: Vec<_> = ebpf.programs_mut().collect();
     let mut queue = Vec::new();
-    for name in classifiers.iter().copied().chain(program::CGROUP) {
+    for &name in names {
         let at = all.iter().position(|(other, _)| *other == name);
         let (_, program) = all.swap_remove(at.ok_or(DataPathError::Missing(name))?);
         queue.push((name, program));
@@ -62,9 +67,7 @@ pub(super) fn load(
 
 fn load_one(name: &'static str, program: &mut Program) -> Result<(), DataPathError> {
     let loaded = match program {
-        Program::SchedClassifier(program) => {
-            program.load().map(|()| free_instructions(name, program))
-        }
+        Program::SchedClassifier(program) => program.load(),
         Program::CgroupSockAddr(program) => program.load(),
         Program::CgroupSock(program) => program.load(),
         _ => return Err(DataPathError::Missing(name)),
@@ -73,13 +76,4 @@ fn load_one(name: &'static str, program: &mut Program) -> Result<(), DataPathErr
         name,
         source: Box::new(source),
     })
-}
-
-/// aya keeps a program's instructions after loading, up to 150 KiB each. A handle to the kernel's copy has none.
-fn free_instructions(name: &'static str, program: &mut SchedClassifier) {
-    let handle = |info| SchedClassifier::from_program_info(info, name.into());
-    match program.info().and_then(handle) {
-        Ok(handle) => *program = handle,
-        Err(error) => tracing::debug!(name, %error, "failed to reopen a loaded BPF program"),
-    }
 }

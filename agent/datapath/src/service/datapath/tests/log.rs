@@ -6,7 +6,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::service::ServiceProxy;
+use crate::service::{Channels, ServiceProxy};
 
 #[tokio::test]
 #[ignore = "full: needs the BPF toolchain"]
@@ -34,7 +34,7 @@ async fn a_line_from_a_program_arrives_in_the_agents_log() {
         &verify::CLASSIFIERS,
     )
     .unwrap();
-    let mut proxy = ServiceProxy::of(data_path, &node.config());
+    let mut proxy = ServiceProxy::of(data_path, &node.config(), Channels::new(&node.config()));
     let handle = proxy.handle();
     let backend = tcp_backend("127.0.0.1");
     for change in web(&[("127.0.0.1", true)], backend.port()) {

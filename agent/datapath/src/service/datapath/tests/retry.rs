@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::service::ServiceProxy;
+use crate::service::{Channels, ServiceProxy};
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_start_is_retried_without_a_change() {
@@ -16,7 +16,8 @@ async fn a_failed_start_is_retried_without_a_change() {
     let mut config = node.config();
     config.attach_cgroup = directory.path().join("cgroup");
     symlink(&node.cgroup, &config.attach_cgroup).unwrap();
-    let mut proxy = ServiceProxy::build(&config).unwrap();
+    let data_path = DataPath::open(&config).unwrap();
+    let mut proxy = ServiceProxy::of(data_path, &config, Channels::new(&config));
     std::fs::remove_file(&config.attach_cgroup).unwrap();
 
     let handle = proxy.handle();
