@@ -80,6 +80,12 @@ pub(crate) fn run(workspace: &Path, pintle: Option<PathBuf>) -> Result<()> {
     let functions: Vec<_> = map.lines().filter_map(map::Function::parse).collect();
     let addresses: Vec<_> = functions.iter().map(|it| it.address).collect();
     let called = record(workspace, &pintle.canonicalize()?, &addresses)?;
+    ensure!(
+        functions
+            .iter()
+            .any(|function| function.name.contains("Cs???")),
+        "invalid link map: expected symbols in Rust's v0 mangling"
+    );
     let (text, moved) = script::render(&functions, &called);
     fs::write(workspace.join(SCRIPT), text).with_context(|| format!("failed to write {SCRIPT}"))?;
     println!(

@@ -75,7 +75,7 @@ impl Called {
     }
 }
 
-/// The instances of a generic function, which differ only in their hashes.
+/// The functions whose names differ only in their hashes.
 #[derive(Default)]
 struct Instances {
     size: u64,
@@ -92,7 +92,7 @@ pub(super) fn render(functions: &[Function<'_>], called: &Called) -> (String, u6
     list_unused(functions, |function| called.ever(function), &mut lines);
     let moved = list_unused(functions, |function| called.keeps(function), &mut lines);
     lines.push("}\n.rodata.rare : {".to_owned());
-    lines.extend(RARE_STATICS.map(|name| format!("*(.rodata._ZN*{name}17h*)")));
+    lines.extend(RARE_STATICS.map(|name| format!("*(.rodata._RNv*{}{name}*)", name.len())));
     lines.extend(RARE_TABLES.map(|unit| format!("*.{unit}.*-cgu.*(.rodata..L* .rodata._*)")));
     lines.push("} } INSERT AFTER .text;\n".to_owned());
     (lines.join("\n"), moved)
@@ -107,7 +107,7 @@ fn list_unused(
     let mut units = BTreeMap::<&str, BTreeMap<&str, Instances>>::new();
     for function in functions.iter().filter(|it| !KEPT.contains(&it.unit)) {
         let names = units.entry(function.unit).or_default();
-        let instances = names.entry(function.name).or_default();
+        let instances = names.entry(&function.name).or_default();
         instances.size += function.size;
         instances.is_called |= is_called(function);
     }
@@ -134,15 +134,21 @@ fn unused<'a>(names: &[(&'a str, Instances)], depth: usize, prefixes: &mut Vec<(
     let (Some((first, _)), Some((last, _))) = (names.first(), names.last()) else {
         return;
     };
-    if names.iter().all(|(_, it)| !it.is_called) {
+    let pairs = first.bytes().zip(last.bytes());
+    let common = pairs.take_while(|(a, b)| a == b).count();
+    // A last `?` would also match the `_` after a shorter hash.
+    let hash = first
+        .bytes()
+        .skip(depth - 1)
+        .take_while(|byte| *byte == b'?');
+    let end = depth + hash.count();
+    if end <= common && names.iter().all(|(_, it)| !it.is_called) {
         let size = names.iter().map(|(_, it)| it.size).sum();
         if size >= MIN_BYTES {
-            prefixes.push((&first[..first.ceil_char_boundary(depth)], size));
+            prefixes.push((&first[..first.ceil_char_boundary(end)], size));
         }
         return;
     }
-    let pairs = first.bytes().zip(last.bytes());
-    let common = pairs.take_while(|(a, b)| a == b).count();
     let next = |name: &str| name.as_bytes().get(common).copied();
     for group in names.chunk_by(|a, b| next(a.0) == next(b.0)) {
         // A name that ends here is a prefix of the others.
@@ -159,17 +165,19 @@ mod tests {
     #[test]
     fn no_pattern_matches_what_runs_after_the_start_or_may_have_to() {
         let rows = [
-            ("api", ".text.get17h", 2000, true),
-            ("api", ".text.get17h", 2000, false),
-            ("api", ".text.get_all17h", 2000, false),
-            ("api", ".text.patch_json17h", 600, false),
-            ("api", ".text.patch_yaml17h", 600, false),
-            ("api", ".text.small17h", 200, false),
+            ("api", ".text.getE", 2000, true),
+            ("api", ".text.getE", 2000, false),
+            ("api", ".text.get_allE", 2000, false),
+            ("api", ".text.patch_jsonE", 600, false),
+            ("api", ".text.patch_yamlE", 600, false),
+            ("api", ".text.smallE", 200, false),
             ("api", ".text.watch", 2000, false),
-            ("api", ".text.watch_one17h", 2000, true),
-            ("pintle_store", ".text.elect17h", 2000, false),
-            ("tonic", ".text.connect17h", 2000, false),
-            ("ui", ".text.get17h", 2000, false),
+            ("api", ".text.watch_oneE", 2000, true),
+            ("io", ".text.Cs??_2io", 2000, true),
+            ("io", ".text.Cs???_2fs", 2000, false),
+            ("pintle_store", ".text.electE", 2000, false),
+            ("tonic", ".text.connectE", 2000, false),
+            ("ui", ".text.getE", 2000, false),
         ];
         let (mut functions, mut called) = (Vec::new(), Called::default());
         for (address, (unit, name, size, is_called)) in (0..).zip(rows) {
@@ -177,7 +185,7 @@ mod tests {
                 address,
                 size,
                 unit,
-                name,
+                name: name.to_owned(),
             });
             called.at_start.extend((unit != "ui").then_some(address));
             called.later.extend(is_called.then_some(address));
@@ -186,8 +194,8 @@ mod tests {
         let rules = script.lines().skip(2).take_while(|line| *line != "}");
         assert_eq!(
             rules.collect::<Vec<_>>().join(" "),
-            "*.ui.*-cgu.*( .text.* ) *.api.*-cgu.*( .text.get_* .text.p* ) *.ui.*-cgu.*( .text.* )"
+            "*.ui.*-cgu.*( .text.* ) *.api.*-cgu.*( .text.get_* .text.p* ) *.io.*-cgu.*( .text.Cs???_* ) *.ui.*-cgu.*( .text.* )"
         );
-        assert_eq!(moved, 5200);
+        assert_eq!(moved, 7200);
     }
 }
