@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::api::paired;
 use super::figure::save;
-use super::{net, store};
+use super::{journey, net, store};
 use crate::cluster::need_root;
 use crate::command::output;
 use crate::released;
@@ -50,6 +50,8 @@ pub(crate) struct Options {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Part {
+    /// From an empty machine, and from a restart, to a Ready node
+    Start,
     /// An idle node's memory
     Memory,
     /// From a pod's creation until it is Running
@@ -102,6 +104,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
             let started = Instant::now();
             round.quick = options.quick;
             match part {
+                Part::Start => journey::paired::start(workspace, round),
                 Part::Memory => paired::memory(workspace, round),
                 Part::Pods => paired::pods(workspace, round),
                 Part::Api => paired::requests(workspace, round),

@@ -4,8 +4,9 @@
 //! the idle periods. Pintle goes first, so that the larger node starts beside the smaller one.
 
 pub(crate) mod alone;
-mod footprint;
-mod maps;
+pub(super) mod footprint;
+pub(super) mod maps;
+pub(super) mod paired;
 mod summary;
 
 use std::net::SocketAddr;
@@ -46,7 +47,7 @@ pub(crate) struct Options {
     /// Length of each idle measurement, which follows a pause of a quarter of that
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Instead: Pintle alone, with each step of web.yaml and a restart; also `bench up`
+    /// Instead: Pintle alone, with each step of web.yaml and a restart
     #[arg(long, conflicts_with_all = ["rounds", "pods", "seconds"])]
     alone: bool,
 }
@@ -133,9 +134,9 @@ fn round(
 ) -> Result<[Sample; 2]> {
     let names = contenders.each_ref().map(Contender::name);
     let failed = |at: usize| format!("failed to measure {}", names[at]);
-    let boot = |at: usize| start(workspace, &contenders[at], image).with_context(|| failed(at));
-    let (own, own_ready) = boot(0)?;
-    let (peer, peer_ready) = boot(1)?;
+    let launch = |at: usize| start(workspace, &contenders[at], image).with_context(|| failed(at));
+    let (own, own_ready) = launch(0)?;
+    let (peer, peer_ready) = launch(1)?;
     let mut nodes = [own, peer];
     let mut idle = |nodes: &mut [Single; 2], pods: u8, settled| {
         let machines = [0, 1].map(|at| (names[at], nodes[at].machine()));
@@ -179,6 +180,13 @@ fn round(
 
 /// A node with its DNS and the image, and the time that it took to become Ready, which includes neither.
 fn start(workspace: &Path, contender: &Contender, image: &Path) -> Result<(Single, Duration)> {
+    let (node, ready) = boot(workspace, contender)?;
+    node.equip(&[image.to_owned()])?;
+    Ok((node, ready))
+}
+
+/// A node on a new machine, and the time that it took to become Ready.
+fn boot(workspace: &Path, contender: &Contender) -> Result<(Single, Duration)> {
     let mut node = Single::new(workspace)?;
     node.machine().disk().use_ext4(DISK_MIB)?;
     if matches!(contender, Contender::Pintle(_)) {
@@ -189,9 +197,7 @@ fn start(workspace: &Path, contender: &Contender, image: &Path) -> Result<(Singl
     contender.preload()?;
     let started = Instant::now();
     node.start(contender)?;
-    let ready = started.elapsed();
-    node.equip(&[image.to_owned()])?;
-    Ok((node, ready))
+    Ok((node, started.elapsed()))
 }
 
 /// Fails unless the daemons, the pods of the add-ons and `expected` others run, all without a restart.

@@ -134,6 +134,13 @@ impl Meter {
     }
 }
 
+/// The PSS of a machine's processes plus their BPF maps, in MiB.
+pub(in crate::bench) fn memory(bpftool: &Bpftool, machine: &Machine) -> Result<f64> {
+    let (pids, programs) = processes(machine)?;
+    let maps = bpftool.held_by(&pids)?.values().sum::<u64>() as f64 / 1_048_576.0;
+    Ok(maps + programs.values().map(|(_, mib)| mib).sum::<f64>())
+}
+
 /// Waits a few seconds at most for the host to become idle. The kernel removes a machine in the background.
 pub(super) fn wait_quiet() -> Result<()> {
     const PERIOD: Duration = Duration::from_millis(500);

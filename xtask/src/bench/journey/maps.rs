@@ -43,10 +43,10 @@ impl Slot {
     }
 }
 
-pub(super) struct Bpftool(PathBuf);
+pub(in crate::bench) struct Bpftool(PathBuf);
 
 impl Bpftool {
-    pub(super) fn install(workspace: &Path) -> Result<Self> {
+    pub(in crate::bench) fn install(workspace: &Path) -> Result<Self> {
         peers::unpacked(workspace, "bpftool", "usr/sbin/bpftool").map(Self)
     }
 
