@@ -18,6 +18,7 @@ use super::lab::{Host, Lab, wait_for};
 use super::load::Probe;
 use super::objects::{self, ANSWER_PORT, Backend, CHANGING_IP, POD_CIDR};
 use super::site::{FAR_IP, Machines, NEAR_IP, Pod, Role, Site, Underlay};
+use crate::command::output;
 
 /// Connections over which objects are created.
 const WRITERS: usize = 8;
@@ -206,6 +207,21 @@ impl<'a> Cluster<'a> {
         let roles = [Role::Server, Role::Standby].into_iter().cycle();
         let times = roles.take(count + 1).map(&mut change);
         Ok(times.collect::<Result<Vec<_>>>()?.split_off(1))
+    }
+
+    /// Gives the near node a rule for forwarded packets, and waits until new connections pass it.
+    pub(super) fn add_firewall_rule(&self) -> Result<()> {
+        const RULES: &str = "table inet host { chain forward { type filter hook forward priority 0; ct state new counter; }; }";
+        let machines = &self.site.machines;
+        let nft = |command: &str| output(machines.near.command("nft").arg(command));
+        nft(RULES)?;
+        let node_port = [SocketAddrV4::new(NEAR_IP, objects::LOCAL_NODE_PORT)];
+        wait_for("a connection to pass the host's firewall", || {
+            Probe::reach(self.lab, &machines.external, &node_port)?;
+            let rules = nft("list table inet host")?;
+            ensure!(!rules.contains("packets 0 "), "its rule has seen no packet");
+            Ok(())
+        })
     }
 
     /// Isolates the pods by `count` policies, of which the last allows the measured traffic.

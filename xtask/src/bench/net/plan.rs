@@ -93,6 +93,7 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
                 &sites,
                 [LOCAL_NODE_PORT, REMOTE_NODE_PORT],
             ));
+            others.push(behind_firewall(lab, &proxies, &peers)?);
         }
         if options.wants(Part::Batched) {
             others.push(batched(&proxies, &sites, &limits));
@@ -382,9 +383,23 @@ fn node_ports(work: Work, sites: &[&Site], [local, remote]: [u16; 2]) -> [Row; 2
             target: SocketAddrV4::new(NEAR_IP, port),
         });
         let mut row = Row::of_trials(work, case, trials.map(Some));
-        row.targets.push((Bound::AtLeast(1.25), MODES));
+        row.targets.push((Bound::AtLeast(1.4), MODES));
         row
     })
+}
+
+/// The other clusters' hosts have no rules, so their first packets bypass netfilter.
+fn behind_firewall(lab: &Lab, proxies: &[&str], peers: &[Site]) -> Result<Table> {
+    let mut cluster = Cluster::start(lab, "firewall", Underlay::default())?;
+    cluster.load_services(SMALL, TIMEOUT)?;
+    cluster.add_firewall_rule()?;
+    let sites: Vec<_> = once(&cluster.site).chain(peers).collect();
+    let mut table = Table::new("via a NodePort and the host's firewall", proxies);
+    let ports = [LOCAL_NODE_PORT, REMOTE_NODE_PORT];
+    table
+        .rows
+        .extend(node_ports(Work::Connections, &sites, ports));
+    Ok(table)
 }
 
 fn batched(proxies: &[&str], sites: &[&Site], limits: &[Limit; 2]) -> Table {
