@@ -1,4 +1,4 @@
-//! The README's table, and the chart of docs/performance.md.
+//! The table and the chart of docs/performance.md.
 
 use crate::bench::Figure;
 use crate::bench::stats::number;
