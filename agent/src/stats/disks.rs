@@ -137,6 +137,7 @@ impl DiskUsage {
         Report {
             disks: systems.into_iter().map(with_users).collect(),
             missing,
+            volumes: self.places.local.volumes_with_data().ok(),
             is_counting: counts.running_since.is_some(),
         }
     }

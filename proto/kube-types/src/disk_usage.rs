@@ -22,6 +22,8 @@ pub struct Report {
     pub disks: Vec<Disk>,
     /// The `volumeDisks` that cannot be used.
     pub missing: Vec<MissingDisk>,
+    /// The built-in volumes whose data is on these disks now; absent if they could not be listed.
+    pub volumes: Option<Vec<String>>,
     /// The users are those of an earlier count, or are absent, because the node is still counting.
     pub is_counting: bool,
 }

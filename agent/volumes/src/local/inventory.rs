@@ -151,6 +151,13 @@ impl Local {
         Ok(parts)
     }
 
+    /// The names of the volumes that have their data here. Blocks.
+    pub fn volumes_with_data(&self) -> Result<Vec<String>, StoreError> {
+        let entries = self.store.list()?.into_iter();
+        let present = entries.filter(|entry| entry.path.join(DATA).is_dir());
+        Ok(present.map(|entry| entry.name).collect())
+    }
+
     /// The claim that a volume is bound to, and its size.
     fn claim_of(&self, entry: &Entry) -> Option<(String, u64)> {
         let volume = self.state.persistent_volume(&entry.name)?;

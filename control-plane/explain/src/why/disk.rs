@@ -1,9 +1,13 @@
 //! The use of a node's disks, and built-in volumes that exceed their size or that a mounted disk hides.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
 use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::disk_usage::{self, Disk, Kind, MissingDisk, Report, User};
-use pintle_kube_types::storage::{self, LOCAL_NODE, LOCAL_OVERSIZE};
+use pintle_kube_types::storage::{
+    self, LOCAL_CREATED, LOCAL_NODE, LOCAL_OVERSIZE, RESTORE_REQUESTED,
+};
+use pintle_kube_types::{snapshot, volume_move, volume_restore};
 use pintle_reason as reason;
 use pintle_rest::Resource;
 use pintle_util::text::bytes;
@@ -136,7 +140,52 @@ pub(super) async fn usage_of_node(
     causes
 }
 
-/// What a node says about the disk and the size of a claim's volume.
+/// Whether a node lacks the data that a volume has had, and no copy, move or restore is about to bring it.
+fn lacks_data(volume: &PersistentVolume, report: &Report) -> bool {
+    let is_expected = volume.annotation(LOCAL_CREATED).is_some()
+        && volume.annotation(RESTORE_REQUESTED).is_none()
+        && !snapshot::is_unpopulated(volume)
+        && !volume_move::is_moving(volume)
+        && !volume_restore::is_active(volume);
+    let present = report.volumes.as_ref();
+    is_expected && present.is_some_and(|present| present.iter().all(|name| name != volume.name()))
+}
+
+fn lost(volume: &PersistentVolume, node: &str) -> Cause {
+    let disk = storage::local_disk(volume);
+    let summary = format!("the data of the claim is missing on disk {disk} of node {node}");
+    Cause::problem(Code::VolumeFailed, summary)
+        .fact("pods wait for it, and get no empty volume")
+        .advise("Run `pintle status` on that machine, which says whether a mount hides it, and mount the disk that has it")
+        .advise("Or, if the data is lost, restore the claim with `pintle backup restore --in-place`")
+}
+
+/// The disk that a class names, if no node has it.
+pub(super) async fn absent<'a>(
+    inquiry: &mut Inquiry<'_>,
+    class: &'a StorageClass,
+) -> Option<&'a str> {
+    let disk = storage::disk_annotation(storage::class_disk(class));
+    let disk = disk.filter(|_| class.provisioner == storage::LOCAL_DRIVER)?;
+    let nodes = inquiry.all::<Node>("", Need::Detail).await?;
+    (!nodes.iter().any(|node| storage::has_disk(node, disk))).then_some(disk)
+}
+
+/// Adds the steps for an [`absent`] disk.
+pub(super) fn provide(cause: Cause, class: &str, disk: &str) -> Cause {
+    cause
+        .fact(format!(
+            "StorageClass {class} needs the disk {disk}, which no node has"
+        ))
+        .advise(format!(
+            "Mount that disk on a node, and name it {disk} in `volumeDisks`"
+        ))
+        .advise(format!(
+            "Or recreate StorageClass {class} with another disk"
+        ))
+}
+
+/// What a node says about the disk, the data and the size of a claim's volume.
 async fn on_node(
     inquiry: &mut Inquiry<'_>,
     claim: &PersistentVolumeClaim,
@@ -148,6 +197,9 @@ async fn on_node(
         (report.missing.iter()).find(|disk| disk.name == storage::local_disk(volume))
     {
         return Some(missing(disk, node));
+    }
+    if lacks_data(volume, &report) {
+        return Some(lost(volume, node));
     }
     let key = format!("{}/{}", claim.namespace(), claim.name());
     report.disks.iter().find_map(|disk| {

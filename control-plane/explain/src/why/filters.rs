@@ -249,6 +249,24 @@ pub(super) async fn explain(
     Box::pin(at_root(inquiry, pod, cause, &closed)).await
 }
 
+/// A node that was drained for good keeps the built-in volumes that tie a pod to it.
+async fn with_moves(inquiry: &mut Inquiry<'_>, pod: &Pod, cause: Cause) -> Cause {
+    if cause.code != Code::NodeCordoned {
+        return cause;
+    }
+    let volumes = super::storage::bound_volumes(inquiry, pod).await;
+    let mut volumes = volumes.iter().flatten();
+    match volumes.find(|volume| pintle_kube_types::storage::local_node(volume).is_some()) {
+        Some(volume) => {
+            let object = format!("pv/{}", volume.name());
+            let words = ["pintle", "volume", "move", &object, "--to", "NODE"];
+            let command = super::words::Command::new(words.into_iter());
+            cause.step("Or, on a server, move its volume to another node", command)
+        }
+        None => cause,
+    }
+}
+
 /// Looks for the pod's own rollout, or for the problem of one of the `closed` nodes, on which the pod would fit.
 async fn at_root(inquiry: &mut Inquiry<'_>, pod: &Pod, cause: Cause, closed: &[&Node]) -> Cause {
     // One more place need not be enough for a gang.
@@ -263,7 +281,8 @@ async fn at_root(inquiry: &mut Inquiry<'_>, pod: &Pod, cause: Cause, closed: &[&
         return cause;
     };
     match super::node::refuses_pods(inquiry, node).await {
-        Some(root) => root
+        Some(root) => with_moves(inquiry, pod, root)
+            .await
             .fact(format!("pod {} fits on no other node", pod.name()))
             .facts(cause.evidence),
         None => cause,

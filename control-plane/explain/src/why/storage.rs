@@ -158,18 +158,6 @@ pub(super) async fn no_space(inquiry: &mut Inquiry<'_>, pod: &Pod, mut cause: Ca
         let class = inquiry.get::<StorageClass>("", &name, Need::Detail).await;
         let Some(class) = class.found() else { continue };
         if let Some(disk) = storage::disk_annotation(storage::class_disk(&class)) {
-            let nodes = inquiry.all::<Node>("", Need::Detail).await;
-            // No size would fit, so the other steps cannot help.
-            if nodes.is_some_and(|nodes| !nodes.iter().any(|node| storage::has_disk(node, disk))) {
-                return cause
-                    .fact(format!(
-                        "StorageClass {name} needs the disk {disk}, which no node has"
-                    ))
-                    .advise(format!(
-                        "Mount that disk on a node, and name it {disk} in `volumeDisks`"
-                    ))
-                    .advise(format!("Or recreate StorageClass {name} with another disk"));
-            }
             cause = cause.fact(format!(
                 "StorageClass {name} needs a node with the disk {disk} and enough free storage on it"
             ));
@@ -441,6 +429,12 @@ async fn pending(inquiry: &mut Inquiry<'_>, claim: &PersistentVolumeClaim) -> Ca
                 .advise("Recreate the claim with another storageClassName, or create that class");
         }
     };
+    if let Some(class) = &class
+        && let Some(disk) = super::disk::absent(inquiry, class).await
+    {
+        let unbound = cause(Severity::Problem, "no node has the disk of its class").at(link);
+        return super::disk::provide(unbound, class_name, disk);
+    }
     let events = inquiry.events(claim, Need::Detail).await;
     let event = events.first();
     let waits = match &class {

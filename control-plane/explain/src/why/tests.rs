@@ -3,6 +3,7 @@
 mod announcements;
 mod connections;
 mod devices;
+mod disks;
 mod filters;
 mod first_steps;
 mod foreign;

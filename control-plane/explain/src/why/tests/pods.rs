@@ -663,7 +663,7 @@ fn a_claim_that_fits_on_no_disk_is_named() {
         provisioner: local.pintle.io, parameters: {disk: hhd}, volumeBindingMode: WaitForFirstConsumer}";
     let parts = ["the disk hhd, which no node has", "Mount that disk"];
     let fake = cluster(&[&pod, claim, class]);
-    let text = problem(&fake, "pod/p", &[Code::Unschedulable], &parts);
+    let text = problem(&fake, "pod/p", &[Code::ClaimUnbound], &parts);
     assert!(!text.contains("smaller size"), "{text}");
 }
 

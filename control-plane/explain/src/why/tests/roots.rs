@@ -225,6 +225,14 @@ fn a_closed_node_is_the_root_only_for_pods_that_would_run_on_it() {
             ));
             problem(&fake, "pod/tied", &[code], &[]);
         }
+        fake.apply(
+            "{apiVersion: v1, kind: PersistentVolume, metadata: {name: v, annotations: {local.pintle.io/node: n1}},
+              spec: {csi: {driver: local.pintle.io, volumeHandle: v}, nodeAffinity: {required:
+              {nodeSelectorTerms: [{matchFields: [{key: metadata.name, operator: In, values: [n1]}]}]}}}}",
+        );
+        let text = problem(&fake, "pod/tied", &[code], &[]);
+        let offers_move = text.contains("pintle volume move pv/v --to NODE");
+        assert_eq!(offers_move, code == Code::NodeCordoned, "{text}");
     }
 }
 
