@@ -119,11 +119,21 @@ impl Worker {
         ) {
             // The destination may be full of what the next success would have deleted.
             let (id, series) = (store.cluster_id().to_owned(), Series::of(store)?);
-            let pruned = self.run(config, move |it| it.prune_without_new(&id, series));
+            let is_full = matches!(&saved, Err(BackupError::Io { source, .. })
+                if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded));
+            let pruned = self.run(config, move |it| it.prune_without_new(&id, series, is_full));
             if let Ok((kept, pruned)) = pruned.await
                 && (!pruned.is_empty()
                     || config.coverage(cluster.is_rollback_possible()) != Coverage::StateOnly)
             {
+                if is_full && !pruned.is_empty() {
+                    let message = format!(
+                        "the destination is full, so {} was deleted",
+                        pruned.join(", ")
+                    );
+                    tracing::warn!("{message}");
+                    cluster.warn("BackupDeleted", &message);
+                }
                 cluster.reclaim(&kept).await;
                 (saved, made_room) = (self.save(config, store, cluster, kind).await, pruned);
             }

@@ -317,8 +317,17 @@ impl Repository {
         backups: &mut Vec<Backup>,
         pruned: &mut Vec<String>,
     ) -> Result<(), BackupError> {
+        self.remove(self.expired(backups), backups, pruned)
+    }
+
+    fn remove(
+        &self,
+        expired: Vec<Backup>,
+        backups: &mut Vec<Backup>,
+        pruned: &mut Vec<String>,
+    ) -> Result<(), BackupError> {
         let mut result = Ok(());
-        for backup in self.expired(backups) {
+        for backup in expired {
             match self.storage.delete(&self.path(&backup)) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     result = Err(BackupError::io("prune", self.location(&backup))(error));
@@ -344,28 +353,42 @@ impl Repository {
     }
 
     /// Prunes after a backup that failed. Returns the remaining backups, and the names of the deleted ones.
+    ///
+    /// If the destination `is_full` and nothing has expired, the oldest backup that only the default of `keepDaily` or
+    /// `keepWeekly` keeps gives way: a default must not stop new backups.
     pub(crate) fn prune_without_new(
         &self,
         cluster: &str,
         series: Series,
+        is_full: bool,
     ) -> Result<(Vec<Backup>, Vec<String>), BackupError> {
         let (mut backups, mut pruned) = (self.list_series(cluster, series)?, Vec::new());
-        if !self.expired(&backups).is_empty()
-            && backups.last().is_some_and(|it| self.verify(it).is_ok())
-        {
-            self.prune(&mut backups, &mut pruned)?;
+        let mut expired = self.expired(&backups);
+        if expired.is_empty() && is_full {
+            let chosen = Retention {
+                days: self.config.keep_daily.unwrap_or(0),
+                weeks: self.config.keep_weekly.unwrap_or(0),
+                ..self.retention()
+            };
+            expired.extend(catalog::expired(&backups, chosen).into_iter().min());
+        }
+        if !expired.is_empty() && backups.last().is_some_and(|last| self.verify(last).is_ok()) {
+            self.remove(expired, &mut backups, &mut pruned)?;
         }
         Ok((backups, pruned))
     }
 
-    fn expired(&self, backups: &[Backup]) -> Vec<Backup> {
-        let retention = Retention {
+    fn retention(&self) -> Retention {
+        Retention {
             recent: self.config.keep,
             days: self.config.days(),
             weeks: self.config.weeks(),
             max_size: self.max_size(),
-        };
-        let mut expired = catalog::expired(backups, retention);
+        }
+    }
+
+    fn expired(&self, backups: &[Backup]) -> Vec<Backup> {
+        let mut expired = catalog::expired(backups, self.retention());
         expired.order();
         expired
     }

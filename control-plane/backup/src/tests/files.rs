@@ -72,6 +72,26 @@ fn an_earlier_days_backup_stays_and_is_found_by_time_or_prefix() {
 }
 
 #[test]
+fn on_a_full_destination_only_backups_that_a_default_keeps_give_way() {
+    for (keep_daily, expected) in [(None, &[2, 3, 4][..]), (Some(14), &[1, 2, 3, 4])] {
+        let mut fixture = Fixture::new(0);
+        fixture.config.keep_daily = keep_daily;
+        let saved = [1, 2, 3, 4].map(|day| fixture.save(day * 86_400).unwrap());
+        let prune = |is_full| {
+            let repository = fixture.open();
+            repository
+                .prune_without_new(&saved[0].cluster, Series::default(), is_full)
+                .unwrap();
+            fixture.sequences()
+        };
+        assert_eq!(prune(false), [1, 2, 3, 4]);
+        assert_eq!(prune(true), expected);
+        prune(true);
+        assert!(prune(true).ends_with(&[3, 4]));
+    }
+}
+
+#[test]
 fn a_truncated_modified_renamed_or_foreign_file_is_refused() {
     let fixture = Fixture::new(70_000);
     let (backup, repository) = (fixture.save(1).unwrap(), fixture.open());
