@@ -216,7 +216,7 @@ fn end_of_move(node: &str, disk: &str, other_disk: &str) -> String {
 fn old_copy(moved: &MoveVolumeResponse, volume: &str) -> String {
     match disk_annotation(disks(moved, volume)[0]) {
         Some(disk) => format!("{VOLUMES_DIR}/{volume}/moved on disk {disk}"),
-        None => format!("DATA_DIR/volumes/{volume}/moved"),
+        None => format!("volumes/{volume}/moved of its data directory"),
     }
 }
 

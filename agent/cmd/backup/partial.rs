@@ -144,7 +144,10 @@ pub(super) async fn restore(
         stranded.extend(progress.stranded);
         let step = terminal::line(&progress.step).into_owned();
         if bar.is_hidden() && !step.is_empty() && step != shown {
-            eprintln!("[{}/{}] {step}", progress.done, progress.total);
+            match progress.total {
+                0 => eprintln!("{step}"),
+                total => eprintln!("[{}/{total}] {step}", progress.done),
+            }
             shown.clone_from(&step);
         }
         bar.set_length(progress.total);

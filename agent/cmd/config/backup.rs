@@ -1,6 +1,5 @@
 //! The config file's settings for backups.
 
-use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,6 +17,17 @@ use crate::flags::Instance;
 /// The value of `backup.destination` that asks for local snapshots.
 const NO_DESTINATION: &str = "none";
 
+fn at_least_one<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<usize>, D::Error> {
+    match Option::deserialize(deserializer)? {
+        Some(0) => Err(serde::de::Error::custom(
+            "invalid number 0: expected at least 1 backup",
+        )),
+        count => Ok(count),
+    }
+}
+
 /// The `backup` section.
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -26,7 +36,8 @@ pub(super) struct Backup {
     key_file: Option<PathBuf>,
     #[serde(default, deserialize_with = "deserialize_duration")]
     interval: Option<Duration>,
-    keep: Option<NonZeroUsize>,
+    #[serde(default, deserialize_with = "at_least_one")]
+    keep: Option<usize>,
     keep_daily: Option<usize>,
     keep_weekly: Option<usize>,
     max_size: Option<String>,
@@ -167,7 +178,7 @@ impl Backup {
             .as_ref()
             .map(|it| it.resolve(&config))
             .transpose()?;
-        config.keep = self.keep.map_or(config.keep, NonZeroUsize::get);
+        config.keep = self.keep.unwrap_or(config.keep);
         config.keep_daily = self.keep_daily;
         config.keep_weekly = self.keep_weekly;
         config.interval = self.interval.unwrap_or(config.interval);
@@ -272,7 +283,7 @@ mod tests {
             ("destination: 's3://b'", "credentialsFile"),
             ("volumes: null", "backup.volumes"),
             (&format!("{s3}, volumes: {{}}"), "nodes get these"),
-            ("keep: 0", "nonzero"),
+            ("keep: 0", "at least 1"),
             ("maxSize: 100", "backup.maxSize"),
             ("interval: 5ms", "backup.interval"),
             (&s3.replace("/login", "/key"), "s3.credentialsFile"),

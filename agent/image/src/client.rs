@@ -111,7 +111,7 @@ impl Failure {
         };
         let cause = printable(&cause.to_string(), EXCERPT);
         let hint = if cause.contains("InvalidContentType") {
-            " (not a TLS server; set plainHttp if it serves HTTP)"
+            " (not a TLS server; if it serves HTTP, set registries.HOST.plainHttp in the node's config file)"
         } else if pintle_reason::UNKNOWN_AUTHORITY.is_in(&cause) {
             " (set caFile to trust it, or install ca-certificates)"
         } else {
