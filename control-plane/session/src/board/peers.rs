@@ -91,11 +91,6 @@ impl Board {
 
 /// Events that are still to come say the same again, which posts nothing.
 fn post_all(state: &mut State, informers: &Informers) {
-    for object in informers.namespaces.list() {
-        let key = pintle_client::object_key(&object.metadata);
-        let object = Some(namespace(&object));
-        state.posts.put(Watched::Namespace, &key, object);
-    }
     for object in informers.pods.list() {
         let key = pintle_client::object_key(&object.metadata);
         state.posts.put(Watched::PeerPod, &key, pod(&object));
