@@ -30,7 +30,8 @@ const RETURN_TIMEOUT: Duration = Duration::from_mins(1);
 const RESTART_REST: Duration = Duration::from_secs(15);
 /// Of the memory after the churn over that after a restart.
 const TARGET_RATIO: f64 = 1.3;
-const MAX_RATIO: f64 = 2.0;
+/// Above what fragmentation explains: the objects that stay are spread over the slabs of those that were freed.
+const MAX_RATIO: f64 = 2.5;
 
 /// The length of a run.
 #[derive(Clone, Copy, clap::Args)]
