@@ -16,6 +16,7 @@ mod wire;
 use std::sync::Arc;
 
 use aya::maps::{Map, MapData};
+use pintle_ebpf_abi::conntrack::EVICTIONS;
 use pintle_kube_types::balancing::FORWARDING as FORWARDING_MODE;
 use pintle_lab::{Netns, Tunnel};
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
@@ -466,4 +467,30 @@ fn forwarded_connections_bypass_netfilter_and_survive_the_loss_of_their_entry() 
         assert_eq!(listener.accept().unwrap().1.ip().to_canonical(), from);
     }
     assert!(!is_bypassed());
+}
+
+#[test]
+fn an_established_connection_leaves_no_eviction_ticket() {
+    let veth = (Kind::Veth, 1_500);
+    let Some(mut transit) = Transit::new("transit-ticket", veth, veth) else {
+        return;
+    };
+    let _pod = transit.start_pod(NEAR, "snat", Bandwidth::default());
+    let pin = crate::service::pins::of(&transit.sites[NEAR].pins, EVICTIONS);
+    let map = Map::from_map_data(MapData::from_pin(pin).unwrap()).unwrap();
+    let tickets = aya::maps::Array::<_, [u32; 6]>::try_from(map).unwrap();
+    let flags_of_port = |port: u16| -> Vec<u32> {
+        let own = tickets.iter().flatten().filter(|[_, _, ports, ..]| {
+            let [high, low, ..] = ports.to_ne_bytes();
+            u16::from_be_bytes([high, low]) == port
+        });
+        own.map(|[.., flags, _]| flags).collect()
+    };
+    // With the neighbours resolved, a whole handshake runs on the client's CPU.
+    echo(&transit.client, (FRONT.0.into(), NODE_PORT));
+    let connect = || TcpStream::connect_timeout(&(FRONT.0, NODE_PORT).into(), WAIT);
+    let mut stream = transit.client.run(connect).unwrap();
+    stream.set_read_timeout(Some(WAIT)).unwrap();
+    stream.read_exact(&mut [0]).unwrap();
+    assert_eq!(flags_of_port(stream.local_addr().unwrap().port()), [0]);
 }
