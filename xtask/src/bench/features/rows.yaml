@@ -61,7 +61,8 @@ rows:
   - measure: {name: by label, steps: [each: [get: ['$CORE/pods?labelSelector=app%3Dp$I', {items: [metadata: {name: p$I}]}]]]}
   - measure: {name: by name, steps: [each: [get: ['$CORE/pods?fieldSelector=metadata.name%3Dp$I', {items: [metadata: {name: p$I}]}]]]}
   - measure: {name: Events of one pod, steps: [each: [get: ['$CORE/events?fieldSelector=involvedObject.name%3Dp$I,involvedObject.namespace%3D$NS', {items: [metadata: {name: e$I}]}]]]}
-  - measure: {name: table in pages of 10, steps: [sh: k get pods --chunk-size 10 --no-headers | wc -l | is $N]}
+  # With smaller pages, kubectl's own rate limit would take most of the time.
+  - measure: {name: table in pages, steps: [sh: k get pods --chunk-size 250 --no-headers | wc -l | is $N]}
 
 - name: bindings
   size: 200
