@@ -108,6 +108,8 @@ struct Window {
     /// When the socket last took bytes again, and how long it had been full.
     resumed: Option<(Instant, Duration)>,
     written_since: usize,
+    /// The next bytes fill the difference to the last window. Counting them would make it oscillate.
+    is_resized: bool,
     /// Bytes that the link took in so much time.
     sample: (usize, Duration),
 }
@@ -121,6 +123,7 @@ impl Window {
             full_since: None,
             resumed: None,
             written_since: 0,
+            is_resized: false,
             sample: (0, Duration::ZERO),
         }
     }
@@ -149,7 +152,7 @@ impl Window {
     fn filled(&mut self) -> Option<usize> {
         self.full_since.get_or_insert_with(Instant::now);
         let (at, waited) = self.resumed.take()?;
-        if at.elapsed() > REFILL_TIME {
+        if std::mem::take(&mut self.is_resized) || at.elapsed() > REFILL_TIME {
             return None;
         }
         self.sample.0 += self.written_since;
@@ -160,6 +163,7 @@ impl Window {
         let (bytes, time) = std::mem::take(&mut self.sample);
         let product = bytes as u128 * self.path.round_trip().as_micros() / time.as_micros();
         self.bytes = Self::minimum(self.segment) + usize::try_from(2 * product).ok()?;
+        self.is_resized = true;
         Some(self.bytes)
     }
 }
