@@ -121,7 +121,10 @@ impl Worker {
             let (id, series) = (store.cluster_id().to_owned(), Series::of(store)?);
             let is_full = matches!(&saved, Err(BackupError::Io { source, .. })
                 if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded));
-            let pruned = self.run(config, move |it| it.prune_without_new(&id, series, is_full));
+            let pruned = self.run(config, move |repository| {
+                let shortfall = repository.shortfall().filter(|_| is_full);
+                repository.prune_without_new(&id, series, shortfall)
+            });
             if let Ok((kept, pruned)) = pruned.await
                 && (!pruned.is_empty()
                     || config.coverage(cluster.is_rollback_possible()) != Coverage::StateOnly)

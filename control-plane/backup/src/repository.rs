@@ -352,25 +352,35 @@ impl Repository {
         result
     }
 
+    /// The bytes that must be freed before the destination accepts any.
+    pub(crate) fn shortfall(&self) -> Option<u64> {
+        self.storage.shortfall().ok()
+    }
+
     /// Prunes after a backup that failed. Returns the remaining backups, and the names of the deleted ones.
     ///
-    /// If the destination `is_full` and nothing has expired, the oldest backup that only the default of `keepDaily` or
-    /// `keepWeekly` keeps gives way: a default must not stop new backups.
+    /// A full destination has a [`Self::shortfall`]. If nothing has expired on it, the oldest backup that only the default of
+    /// `keepDaily` or `keepWeekly` keeps gives way: a default must not stop new backups.
     pub(crate) fn prune_without_new(
         &self,
         cluster: &str,
         series: Series,
-        is_full: bool,
+        shortfall: Option<u64>,
     ) -> Result<(Vec<Backup>, Vec<String>), BackupError> {
         let (mut backups, mut pruned) = (self.list_series(cluster, series)?, Vec::new());
         let mut expired = self.expired(&backups);
-        if expired.is_empty() && is_full {
+        if let Some(shortfall) = shortfall.filter(|_| expired.is_empty()) {
             let chosen = Retention {
                 days: self.config.keep_daily.unwrap_or(0),
                 weeks: self.config.keep_weekly.unwrap_or(0),
                 ..self.retention()
             };
-            expired.extend(catalog::expired(&backups, chosen).into_iter().min());
+            let optional = catalog::expired(&backups, chosen);
+            let bytes: u64 = optional.iter().map(|backup| backup.bytes).sum();
+            // If other files have filled the file system, retries would delete all of these and still store nothing.
+            if shortfall < bytes {
+                expired.extend(optional.into_iter().min());
+            }
         }
         if !expired.is_empty() && backups.last().is_some_and(|last| self.verify(last).is_ok()) {
             self.remove(expired, &mut backups, &mut pruned)?;

@@ -28,6 +28,11 @@ pub(crate) trait Storage {
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>>;
 
     fn delete(&self, path: &str) -> io::Result<()>;
+
+    /// The bytes that must be freed before any can be written; 0 if that is unknown.
+    fn shortfall(&self) -> io::Result<u64> {
+        Ok(0)
+    }
 }
 
 /// A reader whose reads count as progress.

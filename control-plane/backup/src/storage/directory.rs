@@ -86,6 +86,13 @@ impl Storage for Directory {
     fn delete(&self, path: &str) -> io::Result<()> {
         fs::remove_file(self.root.join(path))
     }
+
+    fn shortfall(&self) -> io::Result<u64> {
+        let root = File::open(&self.root)?;
+        let stats = fstatvfs(&root)?;
+        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+        Ok(reserve(&root, &self.preallocated)?.saturating_sub(free))
+    }
 }
 
 fn create(directory: &Path) -> io::Result<()> {
