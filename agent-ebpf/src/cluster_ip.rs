@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   pod:40000 → ClusterIP:80        becomes   pod:61234 → backend:8080    and goes on as if sent like that
-//!   backend:8080 → pod:61234        becomes   ClusterIP:80 → pod:40000    at the host side of the pod
+//!   backend:8080 → pod:61234        becomes   ClusterIP:80 → pod:40000    as it enters the pod
 //!   … the pod is its own backend    becomes   ClusterIP:61234 → pod:8080  back into the pod
 //! ```
 //! UDP keeps its source port where that is free. As long as they last, TCP's port is one that sockets do not choose by default ([`ports`](crate::ports)). So a packet's

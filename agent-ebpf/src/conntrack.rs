@@ -256,7 +256,7 @@ pub(crate) extern "C" fn find_record(
     found.flow = copy(&entry.value);
     let own = seen.flags();
     if !is_tcp(key) {
-        // Both directions of a protected flow have had a datagram.
+        // A flow that is not evictable has been answered.
         let other = if own & EVICTABLE == 0 {
             0
         } else {

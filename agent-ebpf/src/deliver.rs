@@ -7,7 +7,7 @@ use pintle_ebpf_abi::{LIMITED, OF_POD, Pod, Reason};
 
 use crate::conntrack::{self, NEW, REVERSE, Translation, UNTRACKED};
 use crate::drops::{addresses, shot, shot_unseen};
-use crate::packet::{FRAGMENT, Packet};
+use crate::packet::{FRAGMENT, ICMP_ERROR, Packet};
 use crate::policy::{Subject, Way, permits};
 use crate::route::halves;
 use crate::{frame, link, maps, nat};
@@ -17,16 +17,23 @@ use crate::{frame, link, maps, nat};
 const SETTLED: u32 = 0x7069_6e74;
 
 /// In place of a verdict: the packet may be a reply to a connection that was translated for a local pod, and
-/// [`reply`] delivers it. Only a [`COMMON`](crate::packet::COMMON) packet gets this. The others are translated on the host
-/// side of the pod's interface, which costs a transmission and the backlog queue.
+/// [`reply`] delivers it.
 pub(crate) const NEEDS_NAT: i32 = TC_ACT_PIPE;
+
+/// Whether [`reply`] can translate the packet. The others are translated on the host side of the pod's interface, which
+/// costs a transmission and the backlog queue. All whole packets of a flow take one path, so none overtakes another.
+#[inline(always)]
+pub(crate) fn is_translated_early(packet: &Packet) -> bool {
+    packet.has_ethernet() && !packet.is(FRAGMENT | ICMP_ERROR)
+}
 
 /// Applies reverse NAT, if the packet has a record, and puts it straight into its pod.
 #[inline(always)]
 pub(crate) fn reply(ctx: &TcContext, packet: &Packet, found: &mut Translation) -> i32 {
     let skb = ctx.skb.skb;
     let outcome = conntrack::lookup(skb, packet, found, OF_POD | REVERSE);
-    if !matches!(outcome, UNTRACKED | NEW) && nat::rewrite_common(skb, packet, found) == TC_ACT_SHOT
+    if !matches!(outcome, UNTRACKED | NEW)
+        && nat::rewrite_in_place(skb, packet, found) == TC_ACT_SHOT
     {
         return TC_ACT_SHOT;
     }
@@ -91,8 +98,8 @@ extern "C" fn fits_pod(skb: *mut __sk_buff, packet: *const Packet, interface: u3
     u32::from(unsafe { bpf_check_mtu(skb.cast(), interface, &raw mut length, 0, 0) } == 0)
 }
 
-/// Puts a packet into a pod's interface: straight, or by way of the host side, where limits are and answers are
-/// translated.
+/// Puts a packet into a pod's interface: straight, or via the host side, which applies its limits and any
+/// reverse NAT that is still due.
 #[inline(always)]
 pub(crate) fn enter(ctx: &TcContext, pod: &Pod, is_straight: bool) -> i32 {
     let peer = pod.ifindex;

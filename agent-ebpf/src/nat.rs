@@ -81,14 +81,9 @@ pub(crate) fn rewrite_in_place(skb: *mut __sk_buff, packet: &Packet, found: &Tra
     }
 }
 
-/// The same for a [`COMMON`] packet.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn rewrite_common(
-    skb: *mut __sk_buff,
-    packet: &Packet,
-    found: &Translation,
-) -> i32 {
+extern "C" fn rewrite_common(skb: *mut __sk_buff, packet: &Packet, found: &Translation) -> i32 {
     let ctx = &TcContext::new(skb);
     if let (Some(packet), Some(Translation { key, flow })) = (checked(packet), checked(found))
         && let Some(headers) = frame::headers(ctx)

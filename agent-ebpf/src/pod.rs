@@ -15,7 +15,7 @@ use pintle_ebpf_abi::{FlowKey, LIMITED, OVERLAY_PORT, Reason};
 
 use crate::argument::checked;
 use crate::conntrack::{self, OF_OTHERS};
-use crate::deliver::{NEEDS_NAT, enter};
+use crate::deliver::{NEEDS_NAT, enter, is_translated_early};
 use crate::drops::{addresses, shot, shot_unseen};
 use crate::ip::{ETHER_TYPE, IPPROTO_UDP, ether_type};
 use crate::packet::{COMMON, HAS_ADDRESSES, IPV4, LINK_LOCAL, Packet, is_forwarded};
@@ -99,7 +99,7 @@ pub(crate) fn egress(ctx: &TcContext, packet: &Packet) -> i32 {
         return enter(ctx, pod, false);
     }
     let may_be_reply = ports::may_be_reply(packet);
-    if may_be_reply && packet.is(COMMON) {
+    if may_be_reply && is_translated_early(packet) {
         return NEEDS_NAT;
     }
     enter(ctx, pod, !may_be_reply)

@@ -20,7 +20,7 @@ use pintle_ebpf_abi::LIMITED;
 use pintle_ebpf_abi::link::{KERNEL, WIREGUARD};
 
 use crate::exit::{Exit, hop};
-use crate::packet::{COMMON, FRAGMENT, FROM_POD, ICMP_ERROR, Packet, TO_POD, is_elsewhere};
+use crate::packet::{FRAGMENT, FROM_POD, ICMP_ERROR, Packet, TO_POD, is_elsewhere};
 use crate::policy::{is_isolated, node};
 use crate::{deliver, maps, ports};
 
@@ -51,7 +51,7 @@ pub(crate) fn arrive(ctx: &TcContext, packet: &Packet) -> i32 {
         return deliver::from_link(ctx, packet, pod, false);
     }
     let may_be_reply = ports::may_be_reply(packet);
-    if may_be_reply && packet.is(COMMON) {
+    if may_be_reply && deliver::is_translated_early(packet) {
         return deliver::NEEDS_NAT;
     }
     deliver::from_link(ctx, packet, pod, !may_be_reply)

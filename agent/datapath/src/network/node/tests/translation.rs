@@ -225,3 +225,30 @@ fn mptcp_connections_leave_no_state_that_waits_for_a_release() {
     let _plain = connect(&site.client, Protocol::TCP);
     assert_eq!(site.connections(), 1);
 }
+
+/// The packets that a namespace's links have transmitted.
+fn transmitted(at: &Namespace) -> u64 {
+    let links = at.run(|| std::fs::read_to_string("/proc/thread-self/net/dev").unwrap());
+    let packets = |line: &str| line.split_whitespace().nth(10)?.parse::<u64>().ok();
+    links.lines().filter_map(packets).sum()
+}
+
+#[test]
+fn a_translated_reply_takes_the_same_path_as_other_packets_between_pods() {
+    const EXCHANGES: u64 = 100;
+    let Some(mut site) = Site::new("udp-straight") else {
+        return;
+    };
+    let backend = site.backends[0].1;
+    site.serve(Some(backend));
+    let socket = bind(&site.client, 20_000);
+    let [direct, translated] = [backend, ONE].map(|to| {
+        let before = transmitted(&site.host);
+        for _ in 0..EXCHANGES {
+            assert_eq!(exchange(&socket, Some(to)), [to, backend]);
+        }
+        // The division discards the links' own announcements.
+        (transmitted(&site.host) - before) / EXCHANGES
+    });
+    assert_eq!(translated, direct);
+}
