@@ -299,13 +299,13 @@ code:
     walkdir: "from 20.3 to 41.8 KiB: a new major release"
 lines:
   figures:
-    (total): 655681.0
-    agent: 43911.0
+    (total): 693120.0
+    agent: 46271.0
     agent-ebpf: 12052.0
     agent-ebpf/abi: 2363.0
     agent/bgp: 2038.0
     agent/bgp/fuzz: 5.0
-    agent/cmd: 23000.0
+    agent/cmd: 25054.0
     agent/cri: 4710.0
     agent/datapath: 73325.0
     agent/host: 646.0
@@ -314,8 +314,8 @@ lines:
     agent/shim: 8827.0
     agent/upgrade: 2667.0
     agent/view: 5578.0
-    agent/volumes: 21835.0
-    control-plane: 25596.0
+    agent/volumes: 24402.0
+    control-plane: 27141.0
     control-plane/api: 35046.0
     control-plane/apiserver: 57910.0
     control-plane/backup: 6917.0
@@ -324,10 +324,10 @@ lines:
     control-plane/controllers: 39688.0
     control-plane/datastore: 5397.0
     control-plane/etcd: 5106.0
-    control-plane/explain: 26200.0
+    control-plane/explain: 27864.0
     control-plane/fuzz: 25.0
     control-plane/import: 13525.0
-    control-plane/pki: 2495.0
+    control-plane/pki: 2830.0
     control-plane/rehearsal: 4929.0
     control-plane/rest: 2157.0
     control-plane/scheduler: 19283.0
@@ -335,14 +335,14 @@ lines:
     control-plane/store: 33564.0
     control-plane/store/fuzz: 30.0
     control-plane/structural: 5377.0
-    control-plane/transfer: 10428.0
+    control-plane/transfer: 11424.0
     control-plane/ui: 2095.0
     proto: 722.0
     proto/fencing: 1748.0
-    proto/http: 1070.0
+    proto/http: 1530.0
     proto/inotify: 103.0
     proto/kube-codec: 137.0
-    proto/kube-types: 26403.0
+    proto/kube-types: 28085.0
     proto/macros: 97.0
     proto/metrics: 796.0
     proto/progress: 525.0
@@ -350,10 +350,10 @@ lines:
     proto/streaming: 2417.0
     proto/supervisor: 979.0
     proto/tls: 1439.0
-    proto/util: 1702.0
+    proto/util: 1857.0
     proto/yaml: 792.0
     tests: 4227.0
-    tests/cluster: 24779.0
+    tests/cluster: 26791.0
     tests/controller: 82.0
     tests/formats: 690.0
     tests/lab: 5263.0
@@ -362,9 +362,18 @@ lines:
     tests/wait: 109.0
     xtask: 47336.0
   reasons:
-    agent/cmd: "from 21861 to 23000 lines: node maintain, and the watch of an operation"
-    control-plane/explain: "from 23773 to 26200 lines: verdicts that are observed, and repairs first"
+    (total): "from 655681 to 693120 lines: Safe defaults, the history, backups that keep days and weeks, further disks, certificate revocation, and their tests"
+    agent: "from 43911 to 46271 lines: The use of disks by owner, recorded failures, and seeking in logs"
+    agent/cmd: "from 23000 to 25054 lines: The commands for certificates and remote status, and the checks of a first join"
+    agent/volumes: "from 21835 to 24402 lines: Volumes on further disks, moves between them, and restores in place"
+    control-plane: "from 25596 to 27141 lines: Issued and revoked certificates, and changes of the servers' names"
+    control-plane/explain: "from 26200 to 27864 lines: Causes from the history and from disks"
+    control-plane/pki: "from 2495 to 2830 lines: Revocation of client certificates"
     control-plane/rehearsal: "new, with 4929 lines: one rehearsal for all operations"
-    control-plane/transfer: "from 9312 to 10428 lines: the table of what survives a copy"
+    control-plane/transfer: "from 10428 to 11424 lines: Restores in place, and moves between disks"
     control-plane/ui: "from 1557 to 2095 lines: outages, and withheld command lines"
+    proto/http: "from 1070 to 1530 lines: Batched frames and read-ahead for streams"
+    proto/kube-types: "from 26403 to 28085 lines: The types of the history, of disk usage and of restores in place"
+    proto/util: "from 1702 to 1857 lines: Retention by days and weeks"
+    tests/cluster: "from 24779 to 26791 lines: Tests of the features of 0.7.0"
     xtask: "from 44569 to 47336 lines: generated workloads for the operator and the import"
