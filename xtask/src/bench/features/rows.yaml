@@ -220,7 +220,15 @@ rows:
   - *pod
   - *podIsReady
   - measure: {name: output, peer: &half {target: 0.5}, steps: [sh: 'k exec main -- dd if=/dev/zero bs=1M count=$N | wc -c | is $((N << 20))']}
-  - measure: {name: input, peer: *half, steps: [sh: 'head -c ${N}M /dev/zero | k exec -i main -- dd of=/dev/null bs=1M iflag=fullblock 2>&1 | grep "^$N+0 records in"']}
+
+# Without the stock cluster, on which the command's input ends within the first MiB.
+- name: exec-input
+  size: 20
+  unit: MiB
+  steps:
+  - *pod
+  - *podIsReady
+  - measure: {name: input, steps: [sh: 'head -c ${N}M /dev/zero | k exec -i main -- dd of=/dev/null bs=1M iflag=fullblock 2>&1 | grep "^$N+0 records in"']}
 
 - name: exec-sessions
   size: 3
