@@ -118,7 +118,7 @@ code:
     nix: 5.9
     nom: 0.0
     nu_ansi_term: 3.0
-    num_bigint: 4.4
+    num_bigint: 53.9
     object: 2.3
     object_store: 528.9
     oci_spec: 18.5
@@ -131,50 +131,51 @@ code:
     pem: 9.6
     percent_encoding: 2.6
     pest: 2.6
-    pintle: 5257.1
-    pintle_agent: 4006.4
+    pintle: 6010.8
+    pintle_agent: 4366.6
     pintle_api: 4133.9
-    pintle_apiserver: 2822.3
+    pintle_apiserver: 3042.2
     pintle_backup: 457.0
     pintle_bgp: 125.6
     pintle_cel: 401.2
     pintle_client: 635.8
-    pintle_control_plane: 2664.7
+    pintle_control_plane: 2999.1
     pintle_controllers: 2702.0
     pintle_cri: 963.6
     pintle_datapath: 4328.6
     pintle_datastore: 476.8
     pintle_ebpf_abi: 1.5
     pintle_etcd: 849.9
-    pintle_explain: 1582.7
+    pintle_explain: 1755.1
     pintle_fencing: 74.1
     pintle_host: 17.4
     pintle_http: 543.1
     pintle_image: 703.3
-    pintle_import: 596.9
+    pintle_import: 646.3
     pintle_inotify: 10.1
     pintle_kube_codec: 2162.3
-    pintle_kube_types: 1491.6
+    pintle_kube_types: 1652.0
     pintle_metrics: 69.5
-    pintle_pki: 301.6
+    pintle_pki: 347.1
     pintle_progress: 29.7
     pintle_proto: 92.3
+    pintle_rehearsal: 497.5
     pintle_rest: 216.2
     pintle_runtime: 485.3
     pintle_scheduler: 1852.8
     pintle_session: 1840.3
-    pintle_shim: 590.7
+    pintle_shim: 620.3
     pintle_store: 2711.9
     pintle_streaming: 84.0
     pintle_structural: 247.8
     pintle_supervisor: 81.2
     pintle_tls: 60.9
     pintle_transfer: 304.3
-    pintle_ui: 233.8
-    pintle_upgrade: 155.0
+    pintle_ui: 289.5
+    pintle_upgrade: 173.5
     pintle_util: 117.3
     pintle_view: 612.4
-    pintle_volumes: 1480.1
+    pintle_volumes: 1620.1
     pintle_yaml: 262.3
     poly1305: 10.7
     prefix_trie: 0.0
@@ -273,25 +274,34 @@ code:
     netlink_packet_route: "from 424.1 to 610.8 KiB: a new major release"
     netlink_packet_sock_diag: "new, with 8.5 KiB: builds sock_diag messages"
     netlink_proto: "new, with 4.8 KiB: a new major release"
-    pintle: "from 4551.2 to 5257.1 KiB: encrypted snapshots, the handover of a demoted server, and checks of the config file"
+    num_bigint: "from 4.4 to 53.9 KiB: Serial numbers of certificates as text"
+    pintle: "from 5257.1 to 6010.8 KiB: The commands for certificates, remote status and inspection"
+    pintle_agent: "from 4006.4 to 4366.6 KiB: The use of disks by owner, recorded failures, and seeking in logs"
     pintle_api: "from 3613.3 to 4133.9 KiB: limits of HTTP, exact quotas, and streams that lose nothing"
+    pintle_apiserver: "from 2822.3 to 3042.2 KiB: The safe defaults and the history of 0.7.0"
     pintle_backup: "from 394.5 to 457 KiB: series, and the handover"
-    pintle_control_plane: "from 2394.9 to 2664.7 KiB: settings that must agree, series, and the handover"
+    pintle_control_plane: "from 2664.7 to 2999.1 KiB: Issued and revoked certificates, and changes of names"
     pintle_controllers: "from 2510.3 to 2702.0 KiB: Kubernetes v1.37's kinds and fields, and the roots and ports that why checks"
     pintle_datapath: "from 3928.3 to 4328.6 KiB: the host firewall, and one verdict on every path"
     pintle_datastore: "from 431.1 to 476.8 KiB: notices a restored etcd"
-    pintle_import: "from 371.9 to 596.9 KiB: endpoint patches, shared session encodings, the controllers' indexes and the release of start-up code"
+    pintle_explain: "from 1582.7 to 1755.1 KiB: Causes from the history and from disks"
+    pintle_import: "from 596.9 to 646.3 KiB: Grew with the move to Rust 1.100, newer libraries and the changes of 0.7.0"
     pintle_kube_codec: "from 2009.8 to 2162.3 KiB: more kinds are read through their types"
-    pintle_kube_types: "from 1402.3 to 1491.6 KiB: the vocabulary, and the list of references"
+    pintle_kube_types: "from 1491.6 to 1652 KiB: The types of the history, of disk usage and of restores in place"
+    pintle_pki: "from 301.6 to 347.1 KiB: Revocation of client certificates"
     pintle_proto: "from 72.8 to 92.3 KiB: endpoint patches, shared session encodings, the controllers' indexes and the release of start-up code"
+    pintle_rehearsal: "new, with 497.5 KiB: The rehearsal is a crate of its own"
     pintle_rest: "new, with 216.2 KiB: split from pintle_explain"
     pintle_runtime: "from 355.4 to 485.3 KiB: memory limits without the controller, and attach"
     pintle_scheduler: "from 1763.3 to 1852.8 KiB: Kubernetes v1.37's kinds and fields, and the roots and ports that why checks"
     pintle_session: "from 1745.4 to 1840.3 KiB: Kubernetes v1.37's kinds and fields, and the roots and ports that why checks"
+    pintle_shim: "from 590.7 to 620.3 KiB: Grew with the move to Rust 1.100, newer libraries and the changes of 0.7.0"
     pintle_transfer: "from 211.2 to 304.3 KiB: endpoint patches, shared session encodings, the controllers' indexes and the release of start-up code"
+    pintle_ui: "from 233.8 to 289.5 KiB: The reworked web page"
+    pintle_upgrade: "from 155 to 173.5 KiB: Grew with the move to Rust 1.100, newer libraries and the changes of 0.7.0"
     pintle_util: "from 74.6 to 117.3 KiB: reads the files that users write, and /proc"
     pintle_view: "from 577.8 to 612.4 KiB: Kubernetes v1.37's kinds and fields, and the roots and ports that why checks"
-    pintle_volumes: "from 1371.6 to 1480.1 KiB: size limits on a short disk, and the deletion of old copies"
+    pintle_volumes: "from 1480.1 to 1620.1 KiB: Volumes on further disks, moves between them, and restores in place"
     procfs_core: "new, with 10.9 KiB: reads /proc"
     rtnetlink: "from 99.1 to 140.9 KiB: a new major release"
     simdutf8: "new, with 0.7 KiB: decodes the files that users write"
