@@ -96,9 +96,9 @@ fn empty(root: Dir, root_path: &Path) -> io::Result<()> {
     let mut path = PathBuf::from(root_path);
     let mut first_error = None;
     loop {
-        let result = if let Some(name) = stack.next_name()? {
-            path.push(&name);
-            match unlink_or_open(stack.fd()?, &name) {
+        let result = if let Some(entry) = stack.next_entry()? {
+            path.push(&entry.name);
+            match unlink_or_open(stack.fd()?, &entry.name) {
                 Ok(Some(below)) => {
                     stack.push(below)?;
                     continue;

@@ -2,13 +2,17 @@
 
 mod stack;
 
+use std::collections::HashSet;
 use std::ffi::OsStr;
-use std::fs::File;
+use std::fs::{self, File, Metadata};
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 
+use self::stack::Entry;
 pub(crate) use self::stack::Stack;
 
 /// Opens an entry of a directory. Follows no symlink, and fails with `EXDEV` on a mount point.
@@ -30,8 +34,12 @@ pub fn tree(root: OwnedFd, mut visit: impl FnMut(&File) -> Result<(), Errno>) ->
     };
     let mut visit = |file: OwnedFd| visit(&File::from(file));
     while !stack.is_empty() {
-        let result = match stack.next_name() {
-            Ok(Some(name)) => {
+        let result = match stack.next_entry() {
+            Ok(Some(file)) if !file.may_be_directory => {
+                let open = |directory| open_entry(directory, &file.name, OFlags::PATH);
+                stack.fd().and_then(open).and_then(&mut visit)
+            }
+            Ok(Some(Entry { name, .. })) => {
                 let entry = |flags| open_entry(stack.fd()?, &name, flags);
                 match entry(OFlags::DIRECTORY).and_then(Dir::new) {
                     Ok(below) => stack.push(below),
@@ -51,4 +59,25 @@ pub fn tree(root: OwnedFd, mut visit: impl FnMut(&File) -> Result<(), Errno>) ->
         }
     }
     errors
+}
+
+/// Calls `visit` for each inode that `du -x` would count at a path, with the bytes that it takes. What cannot be read is left out.
+pub fn inodes(root: &Path, mut visit: impl FnMut(&Metadata, u64)) {
+    let mut linked = HashSet::new();
+    let mut count = |file: Metadata| {
+        if file.is_dir() || file.nlink() == 1 || linked.insert(file.ino()) {
+            visit(&file, file.blocks().saturating_mul(512));
+        }
+    };
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    if let Ok(directory) = rustix::fs::open(root, flags, Mode::empty()) {
+        tree(directory, |file| {
+            if let Ok(file) = file.metadata() {
+                count(file);
+            }
+            Ok(())
+        });
+    } else if let Ok(file) = fs::symlink_metadata(root) {
+        count(file);
+    }
 }

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::ops::Deref;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -688,20 +688,10 @@ fn discard(garbage: Vec<Temporary>) -> u64 {
 /// Counts a file with several hard links once.
 fn measure(tree: &Path) -> DiskUsage {
     let mut usage = DiskUsage::default();
-    let mut linked = BTreeSet::new();
-    let mut pending = vec![tree.to_owned()];
-    while let Some(path) = pending.pop() {
-        let Ok(metadata) = path.symlink_metadata() else {
-            continue;
-        };
-        if metadata.is_dir() {
-            pending.extend(entries(&path).unwrap_or_default());
-        } else if metadata.nlink() > 1 && !linked.insert(metadata.ino()) {
-            continue;
-        }
-        usage.bytes += metadata.blocks() * 512;
+    pintle_host::walk::inodes(tree, |_, bytes| {
+        usage.bytes += bytes;
         usage.inodes += 1;
-    }
+    });
     usage
 }
 

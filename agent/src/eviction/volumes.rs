@@ -3,14 +3,13 @@
 //! An eviction frees none of a volume's data, but it stops the writer. So a pod is charged for the files that changed
 //! recently, and a pod with a large idle volume is not evicted in place of the one that fills the disk.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use pintle_host::walk;
 use pintle_kube_types::storage::SHARED_DISK;
 use pintle_volumes::local::Store;
-use rustix::fs::{Mode, OFlags};
 
 use super::disk::is_shared;
 use super::threshold::Resource;
@@ -38,30 +37,20 @@ pub(crate) struct Tally {
 impl Tally {
     /// Walks the directory that pods see. `now` is in Unix seconds. May block for long.
     pub(crate) fn of(path: &Path, now: i64) -> Self {
-        let (mut tally, mut linked) = (Self::default(), HashSet::new());
-        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let Ok(root) = rustix::fs::open(path, flags, Mode::empty()) else {
-            return tally;
-        };
+        let mut tally = Self::default();
         // Creating the root is not a pod's write.
-        let root_inode = path.metadata().ok().map(|it| it.ino());
-        walk::tree(root, |file| {
-            if let Ok(file) = file.metadata()
-                && Some(file.ino()) != root_inode
-                && (file.is_dir() || file.nlink() == 1 || linked.insert(file.ino()))
-            {
-                for (index, size) in [file.blocks().saturating_mul(512), 1]
-                    .into_iter()
-                    .enumerate()
-                {
-                    tally.total[index] += size;
-                    // Unlike mtime, a pod cannot set it.
-                    if file.ctime().abs_diff(now) <= RECENT_SECONDS {
-                        tally.recent[index] += size;
-                    }
+        let root_inode = path.symlink_metadata().ok().map(|root| root.ino());
+        walk::inodes(path, |file, bytes| {
+            if Some(file.ino()) == root_inode {
+                return;
+            }
+            for (index, size) in [bytes, 1].into_iter().enumerate() {
+                tally.total[index] += size;
+                // Unlike mtime, a pod cannot set it.
+                if file.ctime().abs_diff(now) <= RECENT_SECONDS {
+                    tally.recent[index] += size;
                 }
             }
-            Ok(())
         });
         tally
     }

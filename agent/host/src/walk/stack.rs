@@ -8,7 +8,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStrExt;
 
-use rustix::fs::{Dir, OFlags};
+use rustix::fs::{Dir, FileType, OFlags};
 use rustix::io::Errno;
 
 use super::open_entry;
@@ -28,7 +28,14 @@ struct Level {
 struct Saved {
     identity: (u64, u64),
     /// Directory offsets do not survive a close on every file system.
-    unread: Vec<OsString>,
+    unread: Vec<Entry>,
+}
+
+/// A name in a directory.
+pub(crate) struct Entry {
+    pub(crate) name: OsString,
+    /// Some file systems list no types.
+    pub(crate) may_be_directory: bool,
 }
 
 impl Level {
@@ -46,8 +53,8 @@ impl Level {
     fn close(&mut self) -> Result<(), Errno> {
         if let (Some(directory), None) = (&mut self.directory, &self.saved) {
             let identity = identity(directory)?;
-            let names = std::iter::from_fn(|| read_name(directory).transpose());
-            let unread = names.collect::<Result<_, _>>()?;
+            let entries = std::iter::from_fn(|| read_entry(directory).transpose());
+            let unread = entries.collect::<Result<_, _>>()?;
             self.saved = Some(Saved { identity, unread });
         }
         self.directory = None;
@@ -80,12 +87,12 @@ impl Stack {
         self.0.last().ok_or(Errno::BADF)?.fd()
     }
 
-    /// The name of its next entry other than `.` and `..`.
-    pub(crate) fn next_name(&mut self) -> Result<Option<OsString>, Errno> {
+    /// Its next entry other than `.` and `..`.
+    pub(crate) fn next_entry(&mut self) -> Result<Option<Entry>, Errno> {
         let level = self.0.last_mut().ok_or(Errno::BADF)?;
         match &mut level.saved {
             Some(saved) => Ok(saved.unread.pop()),
-            None => read_name(level.directory.as_mut().ok_or(Errno::BADF)?),
+            None => read_entry(level.directory.as_mut().ok_or(Errno::BADF)?),
         }
     }
 
@@ -113,12 +120,18 @@ fn identity(directory: &Dir) -> Result<(u64, u64), Errno> {
     directory.stat().map(|stat| (stat.st_dev, stat.st_ino))
 }
 
-fn read_name(directory: &mut Dir) -> Result<Option<OsString>, Errno> {
+fn read_entry(directory: &mut Dir) -> Result<Option<Entry>, Errno> {
     for entry in directory {
         let entry = entry?;
         let name = entry.file_name().to_bytes();
         if name != b"." && name != b".." {
-            return Ok(Some(OsStr::from_bytes(name).to_owned()));
+            return Ok(Some(Entry {
+                name: OsStr::from_bytes(name).to_owned(),
+                may_be_directory: matches!(
+                    entry.file_type(),
+                    FileType::Directory | FileType::Unknown
+                ),
+            }));
         }
     }
     Ok(None)

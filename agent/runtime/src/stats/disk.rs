@@ -1,15 +1,12 @@
 //! Sizes of directory trees. A walk costs as much as the tree has files, so its result is cached.
 
-use std::collections::{HashMap, HashSet};
-use std::fs::{self, Metadata};
-use std::os::unix::fs::MetadataExt;
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use pintle_host::walk;
-use rustix::fs::{Mode, OFlags};
 
 /// The shortest time for which a result is reused.
 const MIN_TTL: Duration = Duration::from_secs(10);
@@ -71,29 +68,18 @@ fn tree_size(root: &Path) -> DiskUsage {
         timestamp: crate::now_nanos(),
         ..DiskUsage::default()
     };
-    let mut linked = HashSet::new();
-    let mut add = |file: Metadata| {
-        if file.is_dir() || file.nlink() == 1 || linked.insert(file.ino()) {
-            usage.bytes += file.blocks().saturating_mul(512);
-            usage.inodes += 1;
-        }
-    };
-    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    if let Ok(directory) = rustix::fs::open(root, flags, Mode::empty()) {
-        walk::tree(directory, |file| {
-            if let Ok(file) = file.metadata() {
-                add(file);
-            }
-            Ok(())
-        });
-    } else if let Ok(file) = fs::symlink_metadata(root) {
-        add(file);
-    }
+    walk::inodes(root, |_, bytes| {
+        usage.bytes += bytes;
+        usage.inodes += 1;
+    });
     usage
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::os::unix::fs::MetadataExt;
+
     use super::*;
 
     #[test]

@@ -1,6 +1,5 @@
 //! Puts a volume's files into a project of their own, or counts them where there are no projects.
 
-use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -11,7 +10,6 @@ use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use walkdir::WalkDir;
-use walkdir::os::unix::MetadataExt;
 
 use crate::sys::quota::{self, Usage};
 
@@ -73,12 +71,7 @@ pub(super) fn assign(directory: &File, path: &Path, id: u32) -> io::Result<()> {
 
 /// Bytes and inodes below a directory, like `du -x`.
 pub(super) fn count(path: &Path) -> (u64, u64) {
-    let mut linked = HashSet::new();
-    let entries = WalkDir::new(path).same_file_system(true).into_iter();
-    entries
-        .filter_map(|entry| entry.ok()?.metadata().ok())
-        .filter(|file| file.is_dir() || file.nlink() == 1 || linked.insert(file.ino()))
-        .fold((0, 0), |(bytes, inodes), file| {
-            (bytes + file.blocks() * 512, inodes + 1)
-        })
+    let mut total = (0, 0);
+    pintle_host::walk::inodes(path, |_, bytes| total = (total.0 + bytes, total.1 + 1));
+    total
 }
