@@ -4,6 +4,7 @@
 //! query a cloud metadata service, so it is never started without them.
 
 mod labels;
+mod opening;
 mod repair;
 mod space;
 mod sparse;

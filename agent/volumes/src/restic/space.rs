@@ -87,7 +87,7 @@ impl Restic {
         result
     }
 
-    fn files(&self, kind: &str) -> io::Result<BTreeSet<PathBuf>> {
+    pub(super) fn files(&self, kind: &str) -> io::Result<BTreeSet<PathBuf>> {
         let mut found = BTreeSet::new();
         if let Some(directory) = self.directory().filter(|it| !it.is_symlink()) {
             files(&directory.join(kind), 1, &mut found)?;

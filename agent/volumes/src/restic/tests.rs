@@ -288,3 +288,30 @@ fn a_snapshot_with_the_holes_of_an_outline_is_deleted() {
     assert_eq!(back_up(8).unwrap(), None);
     assert_eq!(fs::read_to_string(log).unwrap(), "forget --quiet -- new\n");
 }
+
+#[test]
+fn a_directory_is_as_left_only_without_locks_and_with_the_same_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("repository");
+    for kind in ["keys", "locks", "snapshots"] {
+        fs::create_dir_all(root.join(kind)).unwrap();
+    }
+    let write = |name: &str| {
+        // Longer than a tick of the clock that file systems use.
+        thread::sleep(Duration::from_millis(20));
+        fs::write(root.join(name), name).unwrap();
+    };
+    let location = root.display().to_string();
+    let repository = ResticRepository { location, ..s3() };
+    let restic = fake(dir.path(), "0.18.0", "", repository).unwrap();
+    write("config");
+    for changed in ["keys/a", "config", "keys/a"] {
+        write(changed);
+        assert!(!restic.is_as_left("parent"), "{changed}");
+        write("snapshots/parent");
+        assert!(restic.is_as_left("parent"), "{changed}");
+    }
+    assert!(!restic.is_as_left("") && !restic.is_as_left("other"));
+    write("locks/a");
+    assert!(!restic.is_as_left("parent"));
+}
