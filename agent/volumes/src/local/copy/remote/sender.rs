@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use pintle_util::sort::CollectTree as _;
 use prost::Message;
+use prost::bytes::BytesMut;
 use rustix::fs::{self as sys, FileType, SeekFrom};
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +36,8 @@ pub(in crate::local) struct Sender<'a> {
     source: File,
     link: Link,
     scanner: Scanner,
+    /// The buffer for the data of a request.
+    block: BytesMut,
     /// Is called with the length of each piece of data that was sent.
     progress: &'a dyn Fn(u64),
     /// The receiver's files after the last pass.
@@ -55,6 +58,7 @@ impl<'a> Sender<'a> {
             source: File::open(source)?,
             link,
             scanner: Scanner::new(Trust::None, cancel),
+            block: BytesMut::new(),
             progress,
             listing: None,
             requests: 0,
@@ -243,13 +247,13 @@ impl<'a> Sender<'a> {
 
     fn extent(&mut self, path: &Path, file: &File, range: Range<u64>) -> Result<(), CopyError> {
         for offset in range.clone().step_by(BLOCK) {
-            let mut data =
-                vec![0; usize::try_from(range.end - offset).map_or(BLOCK, |it| it.min(BLOCK))];
-            let length = scan::read_at(file, &mut data, offset)?;
+            let wanted = usize::try_from(range.end - offset).map_or(BLOCK, |rest| rest.min(BLOCK));
+            self.block.resize(wanted, 0);
+            let length = scan::read_at(file, &mut self.block, offset)?;
             if length == 0 {
                 break;
             }
-            data.truncate(length);
+            let data = self.block.split_to(length).freeze();
             self.request(path, offset, Operation::Write(data))?;
             (self.progress)(length as u64);
         }

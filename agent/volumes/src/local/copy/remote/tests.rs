@@ -190,7 +190,7 @@ fn the_receiver_stays_within_its_directory_and_its_space() {
         (absolute.to_str().unwrap(), Operation::Delete(()), 0),
         ("directory/file", Operation::Delete(()), 0),
         ("", Operation::Create(inode(0o120_777, "../from")), 0),
-        ("link", Operation::Write(vec![1]), 0),
+        ("link", Operation::Write(vec![1].into()), 0),
         ("link", Operation::Update(inode(0o100_777, "")), 0),
         ("hard", Operation::Create(inode(0, "directory/file")), 0),
         ("new", Operation::Create(inode(0o100_600, "")), u64::MAX),
@@ -204,8 +204,10 @@ fn the_receiver_stays_within_its_directory_and_its_space() {
                 })
                 .unwrap();
             }
+            link.flush().unwrap();
         });
-        assert!(result.is_err(), "{path}");
+        let is_refused = result.is_err_and(|error| !matches!(error, CopyError::Link(_)));
+        assert!(is_refused, "{path}");
         assert_eq!(describe(&root.join("from")), before, "{path}");
     }
 }

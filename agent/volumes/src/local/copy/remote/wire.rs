@@ -1,7 +1,8 @@
 //! The messages of a remote mirror: protobuf, each after its length in 4 bytes. Fields may only be added.
 
-use std::io::{BufReader, BufWriter, Read, Write};
+use std::io::{BufReader, Read, Write};
 
+use prost::bytes::{Bytes, BytesMut};
 use prost::{Message, Oneof};
 
 use crate::local::copy::CopyError;
@@ -79,8 +80,8 @@ pub(super) enum Operation {
     /// Replaces whatever has the path.
     #[prost(message, tag = "5")]
     Create(Inode),
-    #[prost(bytes = "vec", tag = "6")]
-    Write(Vec<u8>),
+    #[prost(bytes = "bytes", tag = "6")]
+    Write(Bytes),
     /// Makes a block a hole.
     #[prost(message, tag = "7")]
     Clear(()),
@@ -92,10 +93,13 @@ pub(super) enum Operation {
     Verified(()),
 }
 
-/// One end of the connection.
+/// One end of the connection. Its buffers are reused, because new ones of this size cost page faults.
 pub(in crate::local) struct Link {
     input: BufReader<Box<dyn Read + Send>>,
-    output: BufWriter<Box<dyn Write + Send>>,
+    received: BytesMut,
+    output: Box<dyn Write + Send>,
+    /// Messages are encoded in place, and written together once they are a [`BLOCK`] long.
+    unsent: Vec<u8>,
 }
 
 impl Link {
@@ -105,20 +109,26 @@ impl Link {
     ) -> Self {
         Self {
             input: BufReader::new(input),
-            output: BufWriter::with_capacity(64 << 10, output),
+            received: BytesMut::new(),
+            output,
+            unsent: Vec::new(),
         }
     }
 
     pub(super) fn send(&mut self, message: &impl Message) -> Result<(), CopyError> {
-        let bytes = message.encode_to_vec();
-        let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        (self.output.write_all(&length.to_be_bytes()))
-            .and_then(|()| self.output.write_all(&bytes))
-            .map_err(CopyError::Link)
+        let length = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
+        self.unsent.extend(length.to_be_bytes());
+        (message.encode(&mut self.unsent)).or(Err(CopyError::Protocol("a smaller message")))?;
+        if self.unsent.len() >= BLOCK {
+            self.flush()?;
+        }
+        Ok(())
     }
 
     pub(super) fn flush(&mut self) -> Result<(), CopyError> {
-        self.output.flush().map_err(CopyError::Link)
+        let written = self.output.write_all(&self.unsent);
+        self.unsent.clear();
+        (written.and_then(|()| self.output.flush())).map_err(CopyError::Link)
     }
 
     pub(super) fn receive<M: Message + Default>(&mut self) -> Result<M, CopyError> {
@@ -128,8 +138,8 @@ impl Link {
         if length > MAX_MESSAGE {
             return Err(CopyError::Protocol("a file of at most 2.5 TiB"));
         }
-        let mut bytes = vec![0; length as usize];
-        self.input.read_exact(&mut bytes).map_err(CopyError::Link)?;
-        M::decode(&*bytes).or(Err(CopyError::Protocol("protobuf")))
+        self.received.resize(length as usize, 0);
+        (self.input.read_exact(&mut self.received)).map_err(CopyError::Link)?;
+        M::decode(self.received.split().freeze()).or(Err(CopyError::Protocol("protobuf")))
     }
 }
