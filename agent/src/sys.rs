@@ -19,6 +19,8 @@ pub(crate) mod watchdog;
 mod writeback;
 
 #[cfg(feature = "jemalloc")]
+pub(crate) use allocator::apart;
+#[cfg(feature = "jemalloc")]
 pub use allocator::{keep_memory, release_idle_memory, update_thread_cache};
 pub use clock::is_clock_synchronized;
 pub use code::{lock_code, unmap_code};
@@ -26,3 +28,9 @@ pub use code::{lock_code, unmap_code};
 pub use nss::use_builtin_nss;
 pub use priority::prioritize_thread;
 pub use writeback::write_out;
+
+/// The system's allocator has no arena to choose.
+#[cfg(not(feature = "jemalloc"))]
+pub(crate) fn apart<T>(allocate: impl FnOnce() -> T) -> T {
+    allocate()
+}

@@ -39,7 +39,6 @@ use pintle_volumes::downward::Downward;
 use pintle_volumes::{Prepared, VolumeError};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::device::Devices;
@@ -174,14 +173,10 @@ impl Worker {
         self.correct_limits().await;
         let first = std::mem::take(&mut self.first);
         self.carry_out(first, false);
-        let linger = finished::linger(self.machine.pod());
-        let mut idle_until = None;
+        let mut linger = finished::Linger::new(self.machine.pod());
         while !self.machine.is_finished() {
             let wake = self.wake();
-            // Not extended by messages: most are about other pods.
-            idle_until = self
-                .is_idle()
-                .then(|| idle_until.unwrap_or_else(|| Instant::now() + linger));
+            let idle_until = linger.until(self.machine.pod(), self.is_idle());
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return None,

@@ -31,6 +31,10 @@ impl Manager {
             }
         }
         if newer.is_none() && !is_gone {
+            let key = crate::sys::apart(|| {
+                self.handles.table.reallocate(&key, pod.uid());
+                key.clone()
+            });
             self.finished.insert(key, pod);
             return;
         }

@@ -109,6 +109,15 @@ impl Journeys {
         is_same.then_some(journey)
     }
 
+    /// Replaces the timeline of a pod without a worker by a copy, which has no spare capacity.
+    pub(super) fn reallocate(&self, key: &str) {
+        let mut all = self.0.lock();
+        if let Some(journey) = all.remove(key) {
+            let copy = Timeline::clone(&journey.0.lock());
+            all.insert(key.to_owned(), Journey(Arc::new(Mutex::new(copy))));
+        }
+    }
+
     pub(crate) fn remove(&self, key: &str) {
         self.0.lock().remove(key);
     }

@@ -136,6 +136,23 @@ impl PodTable {
         list
     }
 
+    /// Replaces what is known of a finished pod by a copy, which has no spare capacity.
+    pub(crate) fn reallocate(&self, key: &str, uid: &str) {
+        let mut pods = self.0.pods.write();
+        if let Some(entry) = pods.remove(uid) {
+            let probes = ProbeCounts(Arc::new(Mutex::new(entry.probes.all())));
+            pods.insert(
+                uid.to_owned(),
+                PodEntry {
+                    probes,
+                    ..entry.clone()
+                },
+            );
+        }
+        drop(pods);
+        self.0.journeys.reallocate(key);
+    }
+
     pub(crate) fn remove(&self, uid: &str) {
         self.0.pods.write().remove(uid);
         self.changed();

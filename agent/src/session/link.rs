@@ -17,8 +17,8 @@ use pintle_proto::node::join_client::JoinClient;
 use pintle_proto::node::node_session_client::NodeSessionClient;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::{
-    Change, Delta, Hello, JoinRequest, OpenStream, Request, Response, Welcome, agent_message,
-    request, response, server_message,
+    Change, Delta, Hello, JoinRequest, OpenStream, Request, Resource, Response, Welcome,
+    agent_message, request, response, server_message,
 };
 use pintle_proto::pieces::Joined;
 use pintle_util::atomic::{self, Durability};
@@ -447,7 +447,14 @@ impl Link {
     fn apply(&mut self, delta: &Delta) {
         // A clone would keep the message's buffer alive.
         self.peers_digest = Bytes::copy_from_slice(&delta.peers_digest);
-        if !self.state.apply(delta) {
+        let is_pod = |change: &Change| change.resource() == Resource::Pod;
+        // A pod's last version stays until it is deleted, and a node may have thousands. A snapshot is one compact burst.
+        let has_changed = if !delta.snapshot && delta.changes.iter().any(is_pod) {
+            crate::sys::apart(|| self.state.apply(delta))
+        } else {
+            self.state.apply(delta)
+        };
+        if !has_changed {
             return;
         }
         if let Err(error) = self.checkpoint.append(delta, &self.state) {

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use std::{io, ptr};
 
-use libc::c_void;
+use libc::{c_uint, c_void};
 use tikv_jemalloc_sys::mallctl;
 
 /// Milliseconds that memory is kept by a process that soon needs it again.
@@ -19,6 +19,7 @@ const KEPT: isize = 60_000;
 const BUILT_IN: isize = 200;
 
 /// jemalloc's `malloc_conf`: at most one arena per CPU, no transparent huge pages, and freed memory returns to the kernel soon.
+/// The slabs of small blocks have one page instead of up to seven, all of which one lasting block would keep.
 /// Threads keep their arenas. `percpu_arena` would use one for each CPU that a thread ever ran on, and prints a warning
 /// unless the possible, online and allowed CPUs are the same.
 /// It is a symbol and not a build setting because `cargo install` does not read the project's `.cargo/config.toml`.
@@ -26,7 +27,8 @@ const BUILT_IN: isize = 200;
 // has the layout of that pointer, and the bytes end with a NUL.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[used]
-static OPTIONS: &[u8; 62] = b"narenas_ratio:1,dirty_decay_ms:200,muzzy_decay_ms:0,thp:never\0";
+static OPTIONS: &[u8; 81] =
+    b"narenas_ratio:1,dirty_decay_ms:200,muzzy_decay_ms:0,thp:never,slab_sizes:1-256:1\0";
 
 /// Has memory that was freed kept for a minute, or given back soon. It is for processes whose allocator is
 /// jemalloc.
@@ -56,21 +58,53 @@ fn follow_start(is_over: bool) {
 }
 
 /// Switches this thread's cache, and returns whether it was on.
-fn set_cache(mut is_on: bool) -> io::Result<bool> {
-    let (mut was_on, mut size) = (false, size_of::<bool>());
-    // SAFETY: the name ends with a NUL, and both values are of the type that jemalloc has for it.
-    match unsafe {
-        mallctl(
-            c"thread.tcache.enabled".as_ptr(),
-            (&raw mut was_on).cast(),
-            &raw mut size,
-            (&raw mut is_on).cast(),
-            size_of::<bool>(),
-        )
-    } {
-        0 => Ok(was_on),
-        error => Err(io::Error::from_raw_os_error(error)),
+fn set_cache(is_on: bool) -> io::Result<bool> {
+    // SAFETY: jemalloc has a `bool` for this name.
+    unsafe { exchange(c"thread.tcache.enabled", Some(is_on)) }
+}
+
+/// Makes this thread allocate from an arena, and returns its former one.
+fn set_arena(arena: Option<c_uint>) -> io::Result<c_uint> {
+    // SAFETY: jemalloc has an `unsigned` for this name.
+    unsafe { exchange(c"thread.arena", arena) }
+}
+
+/// What a thread had before [`apart`]. Dropping it restores that.
+struct Usual {
+    has_cache: bool,
+    arena: c_uint,
+}
+
+impl Usual {
+    fn leave() -> io::Result<Self> {
+        static ARENA: LazyLock<Option<c_uint>> = LazyLock::new(|| {
+            // SAFETY: jemalloc has an `unsigned` for this name.
+            unsafe { exchange(c"arenas.create", None) }.ok()
+        });
+        // The cache would hand out blocks of the usual arena.
+        let usual = Self {
+            arena: set_arena(None)?,
+            has_cache: set_cache(false)?,
+        };
+        set_arena(*ARENA)?;
+        Ok(usual)
     }
+}
+
+impl Drop for Usual {
+    fn drop(&mut self) {
+        if let Err(error) = set_arena(Some(self.arena)).and(set_cache(self.has_cache)) {
+            tracing::debug!(%error, "failed to return to the thread's allocator arena");
+        }
+    }
+}
+
+/// Runs a function whose allocations stay for long, in an arena for such data. Among short-lived blocks, each of them
+/// would keep a mostly free page from the kernel.
+pub(crate) fn apart<T>(allocate: impl FnOnce() -> T) -> T {
+    let _usual = Usual::leave()
+        .inspect_err(|error| tracing::debug!(%error, "failed to switch the allocator's arena"));
+    allocate()
 }
 
 /// For a thread that is about to sleep: empties its cache, and returns the pages whose decay time has passed.
@@ -131,17 +165,22 @@ fn set_all(millis: isize) -> io::Result<()> {
 /// `dirty_decay_ms` of jemalloc(3) for one arena, or for new ones: what it was, and what it is to be.
 fn decay(arenas: &str, new: Option<isize>) -> io::Result<isize> {
     let name = CString::new(format!("{arenas}.dirty_decay_ms"))?;
-    let (mut old, mut old_length) = (0_isize, size_of::<isize>());
-    let mut value = new.unwrap_or_default();
-    let (new, new_length) = match new {
-        Some(_) => (
-            ptr::from_mut(&mut value).cast::<c_void>(),
-            size_of::<isize>(),
-        ),
+    // SAFETY: jemalloc has an `ssize_t` for this name.
+    unsafe { exchange(&name, new) }
+}
+
+/// Returns a value of jemalloc(3), and replaces it if there is a `new` one.
+///
+/// # Safety
+///
+/// `T` is the type that jemalloc has for the name.
+unsafe fn exchange<T: Default>(name: &CStr, mut new: Option<T>) -> io::Result<T> {
+    let (mut old, mut old_length) = (T::default(), size_of::<T>());
+    let (new, new_length) = match &mut new {
+        Some(value) => (ptr::from_mut(value).cast::<c_void>(), size_of::<T>()),
         None => (ptr::null_mut(), 0),
     };
-    // SAFETY: the name ends with a NUL. The old and the new value are of the type that jemalloc has for this
-    // name, `ssize_t`, with their lengths, and both outlive the call, which copies them.
+    // SAFETY: the name ends with a NUL. Both values have its type and these lengths, and outlive the call, which copies them.
     let error = unsafe {
         let old = ptr::from_mut(&mut old).cast::<c_void>();
         mallctl(name.as_ptr(), old, &raw mut old_length, new, new_length)
@@ -176,6 +215,16 @@ mod tests {
         assert!(!set_cache(false).unwrap());
         follow_start(true);
         assert!(set_cache(true).unwrap());
+    }
+
+    #[test]
+    fn lasting_data_has_one_arena_of_its_own_and_no_cache() {
+        let usual = set_arena(None).unwrap();
+        let observe = || (set_arena(None).unwrap(), set_cache(false).unwrap());
+        let (arena, has_cache) = apart(observe);
+        assert!(arena != usual && !has_cache);
+        assert_eq!(apart(observe).0, arena);
+        assert_eq!(observe(), (usual, true));
     }
 
     #[test]

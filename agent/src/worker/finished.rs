@@ -28,13 +28,29 @@ pub struct Finished {
     pub inbox: mpsc::UnboundedReceiver<Message>,
 }
 
-/// How long the worker that starts with this object stays idle before it exits. An agent that restarts among thousands
-/// of finished pods must not hold all their workers at once.
-pub(super) fn linger(pod: &Pod) -> Duration {
-    if pod.has_ended() {
-        Duration::ZERO
-    } else {
-        LINGER
+/// When an idle worker exits. Each one that waits is memory among which the finished pods are scattered, and which then
+/// never returns to the kernel.
+pub(super) struct Linger {
+    /// An agent that restarts among thousands of finished pods must not hold all their workers at once.
+    had_ended: bool,
+    idle_since: Option<Instant>,
+}
+
+impl Linger {
+    /// For the worker that starts with this object.
+    pub(super) fn new(pod: &Pod) -> Self {
+        Self {
+            had_ended: pod.has_ended(),
+            idle_since: None,
+        }
+    }
+
+    /// `None` while the worker is busy. Messages do not extend the time: most are about other pods.
+    pub(super) fn until(&mut self, pod: &Pod, is_idle: bool) -> Option<Instant> {
+        self.idle_since = is_idle.then(|| self.idle_since.unwrap_or_else(Instant::now));
+        let has_finalizer = pod.metadata.finalizers.iter().flatten().next().is_some();
+        let waits = has_finalizer && !self.had_ended;
+        (self.idle_since).map(|since| if waits { since + LINGER } else { since })
     }
 }
 

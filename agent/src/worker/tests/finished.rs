@@ -112,11 +112,12 @@ async fn a_pod_with_the_name_of_a_finished_one_removes_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_deletion_at_any_moment_of_the_workers_exit_removes_the_pod() {
-    // The worker exits two seconds after it has seen the stored status.
+    // With a finalizer, the worker exits two seconds after it has seen the stored status.
     for yields in 0..4 {
         let bench = Bench::new();
         let check = async {
             let mut pod = job(&bench, "old");
+            pod.metadata.finalizers = Some(vec!["example.com/hold".to_owned()]);
             *bench.world.fault.lock() = Some("mount");
             store(&bench, Some(&pod)).await;
             pod.status = bench.world.statuses.lock().last().cloned();
@@ -132,4 +133,16 @@ async fn a_deletion_at_any_moment_of_the_workers_exit_removes_the_pod() {
         };
         manage(&bench, Box::pin(check)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_worker_waits_only_for_a_finalizer() {
+    let mut pod = Pod::clone(&pod("old"));
+    pod.metadata.finalizers = Some(vec!["batch.kubernetes.io/job-tracking".to_owned()]);
+    let mut linger = crate::worker::finished::Linger::new(&pod);
+    let now = tokio::time::Instant::now();
+    assert_eq!(linger.until(&pod, false), None);
+    assert_eq!(linger.until(&pod, true), Some(now + Duration::from_secs(2)));
+    pod.metadata.finalizers = None;
+    assert_eq!(linger.until(&pod, true), Some(now));
 }
