@@ -17,7 +17,8 @@ use crate::pod::Message;
 use crate::pod::machine::{Facts, Finalize, Teardown};
 use crate::status::StatusPublisher;
 
-/// A Job's controller removes its finalizer right after the pod has ended, which would need the next worker.
+/// A Job's controller removes its finalizer right after the pod has ended, and a deleted pod is about to go.
+/// Either would need the next worker.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// What the worker of a finished pod hands back.
@@ -49,7 +50,7 @@ impl Linger {
     pub(super) fn until(&mut self, pod: &Pod, is_idle: bool) -> Option<Instant> {
         self.idle_since = is_idle.then(|| self.idle_since.unwrap_or_else(Instant::now));
         let has_finalizer = pod.metadata.finalizers.iter().flatten().next().is_some();
-        let waits = has_finalizer && !self.had_ended;
+        let waits = (has_finalizer || pod.is_deleting()) && !self.had_ended;
         (self.idle_since).map(|since| if waits { since + LINGER } else { since })
     }
 }

@@ -136,7 +136,7 @@ async fn a_deletion_at_any_moment_of_the_workers_exit_removes_the_pod() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_worker_waits_only_for_a_finalizer() {
+async fn an_idle_worker_exits_once_the_finalizer_is_gone() {
     let mut pod = Pod::clone(&pod("old"));
     pod.metadata.finalizers = Some(vec!["batch.kubernetes.io/job-tracking".to_owned()]);
     let mut linger = crate::worker::finished::Linger::new(&pod);

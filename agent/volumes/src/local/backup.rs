@@ -192,40 +192,35 @@ impl Local {
         restic.spare(self.store.root(), &*self.host.keep_free);
         // First, so that no pod is frozen for a backup that cannot be stored.
         restic.expect_witness(&request.witness)?;
-        let is_routine = request.action() == Action::Backup && !request.create;
-        let skips_opening = is_routine && restic.is_as_left(&request.parent);
-        if !skips_opening {
+        let is_repair = request.action() == Action::Repair;
+        let defers_opening = !is_repair && !request.create && restic.is_as_left(&request.parent);
+        if !defers_opening {
             restic.prepare(request.create)?;
         }
-        let stored = self.store_and_check(&restic, request, runtime, cancel);
-        // Only that command tells the server of a key that has decayed on the disk.
-        if skips_opening
-            && (stored.as_ref()).is_err_and(|failure| failure.cause == Cause::Other)
-            && !cancel.is_cancelled()
-        {
-            restic.prepare(false)?;
-        }
-        stored
-    }
-
-    fn store_and_check(
-        &self,
-        restic: &Restic,
-        request: &VolumeTarget,
-        runtime: &Handle,
-        cancel: &CancellationToken,
-    ) -> Result<String, BackupFailure> {
-        let name = &request.volume;
-        let is_repair = request.action() == Action::Repair;
         let original = runtime.block_on(cancel.run_until_cancelled(Box::pin(self.original(name))));
         let original = original.ok_or_else(|| PluginError::Failed("cancelled".to_owned()))??;
         let outline = Outline::beside(&self.store.data(name));
         // A repair needs the data of every file.
         let earlier = (!is_repair).then(|| outline.load(&request.parent));
         let snapshot = match earlier.flatten() {
-            Some(tree) if self.is_unchanged(name, &tree, cancel) => request.parent.clone(),
+            Some(tree) if self.is_unchanged(name, &tree, cancel) => {
+                let checked = restic.check(request.keep_free.is_none());
+                // Only that command tells the server of a key that has decayed on the disk.
+                if defers_opening
+                    && checked
+                        .as_ref()
+                        .is_err_and(|error| error.kind() == Cause::Other)
+                {
+                    restic.prepare(false)?;
+                }
+                checked?;
+                return Ok(request.parent.clone());
+            }
             earlier => {
-                let stored = self.upload(restic, request, &original, &outline, earlier, cancel);
+                if defers_opening {
+                    restic.prepare(false)?;
+                }
+                let stored = self.upload(&restic, request, &original, &outline, earlier, cancel);
                 // Now, because the next volume's copy may need the space.
                 let is_kept = match &stored {
                     Ok((snapshot, Some(tree))) => outline.keep(tree, snapshot),

@@ -72,6 +72,24 @@ pub(super) fn assign(directory: &File, path: &Path, id: u32) -> io::Result<()> {
 /// Bytes and inodes below a directory, like `du -x`.
 pub(super) fn count(path: &Path) -> (u64, u64) {
     let mut total = (0, 0);
-    pintle_host::walk::inodes(path, |_, bytes| total = (total.0 + bytes, total.1 + 1));
+    // The directory itself may be a symlink, which this follows.
+    pintle_host::walk::inodes(&path.join("."), |_, bytes| {
+        total = (total.0 + bytes, total.1 + 1)
+    });
     total
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_linked_directory_is_counted_like_the_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let [data, link] = ["data", "link"].map(|name| root.path().join(name));
+        std::fs::create_dir(&data).unwrap();
+        std::fs::write(data.join("file"), "text").unwrap();
+        std::os::unix::fs::symlink(&data, &link).unwrap();
+        assert_eq!(count(&link), (count(&data).0, 2));
+    }
 }

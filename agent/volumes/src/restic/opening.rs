@@ -1,5 +1,5 @@
-//! Spares a backup its first command. Each command of restic derives a key for half a second, which is a third of the cost
-//! of backing up an unchanged volume.
+//! Spares the backup of an unchanged volume its first command. Each command of restic derives a key for half a second,
+//! which is a third of that backup's cost.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
