@@ -74,7 +74,7 @@ pub(super) fn count(path: &Path) -> (u64, u64) {
     let mut total = (0, 0);
     // The directory itself may be a symlink, which this follows.
     pintle_host::walk::inodes(&path.join("."), |_, bytes| {
-        total = (total.0 + bytes, total.1 + 1)
+        total = (total.0 + bytes, total.1 + 1);
     });
     total
 }
