@@ -12,7 +12,7 @@ mod trial;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::figure::conclude;
 use crate::single::Contender;
@@ -55,6 +55,9 @@ struct Run<'a> {
 /// Measures and reports. A row that fails ends only itself, and fails the command in the end.
 pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     let rows = table::read(workspace, &options.rows, options.scale)?;
+    // Its rows may fail, so a mistyped path would otherwise pass.
+    let baseline = options.baseline.map(std::fs::canonicalize).transpose();
+    let baseline = baseline.context("failed to find the binary of --baseline")?;
     crate::cluster::need_root()?;
     setup::run_setup(workspace)?;
     setup::require(&[
@@ -70,7 +73,6 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     let programs = has_stock.then(|| Programs::install(workspace));
     let stock = programs.transpose()?.map(Box::new).map(Contender::Stock);
     let pintle = std::path::absolute(crate::binary(workspace, options.pintle)?)?;
-    let baseline = options.baseline.map(std::path::absolute).transpose()?;
 
     let mut run = Run {
         workspace,
