@@ -12,7 +12,7 @@ use pintle_host::regular;
 use pintle_streaming::FRAME_BYTES;
 
 use super::logs::{PARTS, Printer, Selection, parse, part};
-use super::seek::{self, Tail, read_entry};
+use super::seek::{Tail, read_entry};
 
 /// Output after which a batch ends.
 const BATCH: usize = 4 * FRAME_BYTES;
@@ -61,13 +61,10 @@ impl Backlog {
         let mut tail = selection.tail.map(|lines| Tail::new(selection, lines));
         for mut file in open_parts(log)?.into_iter().rev() {
             let length = file.metadata()?.len();
-            let mut start = match selection.since {
-                Some(since) => seek::since(&mut file, length, since)?,
+            let start = match &mut tail {
+                Some(tail) => tail.extend(&mut file, length)?,
                 None => 0,
             };
-            if let Some(tail) = &mut tail {
-                start = tail.extend(&mut file, start..length)?;
-            }
             file.seek(SeekFrom::Start(start))?;
             files.push_front(BufReader::with_capacity(FRAME_BYTES, file).take(length - start));
             if tail.as_ref().is_some_and(Tail::is_complete) {
@@ -181,6 +178,18 @@ pub(super) mod tests {
         let batches = batches(log.path(), Selection::default());
         assert!(batches.iter().all(|batch| batch.len() < BATCH + 1000));
         assert_eq!(batches.concat().len(), 1_000_000);
+    }
+
+    #[test]
+    fn since_finds_an_entry_from_before_the_clock_was_set_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("0.log");
+        let old = |count| "2020-01-01T00:00:00Z stdout F old\n".repeat(count);
+        let wanted = "2020-01-03T00:00:00Z stdout F wanted\n";
+        fs::write(&log, old(100) + wanted + &old(5000)).unwrap();
+        let mut selection = Selection::default();
+        selection.since = "2020-01-02T00:00:00Z".parse().ok();
+        assert_eq!(batches(&log, selection).concat(), b"wanted\n");
     }
 
     proptest! {

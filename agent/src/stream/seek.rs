@@ -1,19 +1,16 @@
-//! Finds where a selection begins in a log file, without reading what precedes it.
+//! Finds where a tail begins in a log file, without reading what precedes it. A time cannot be found that way: the clock
+//! may have been set back between any two entries.
 
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::ops::Range;
-
-use k8s_openapi::jiff::Timestamp;
 
 use super::logs::{Selection, parse};
 
 /// Bytes of one entry: more than a shim writes.
 const MAX_ENTRY: usize = 4 * pintle_shim::spec::limits::LOG_MAX_LINE;
-/// A stretch of this length is read rather than searched.
+/// The length of the first stretch that is counted.
 const STRETCH: u64 = 32 << 10;
-/// The search for a time divides a stretch into so many.
-const PROBES: u64 = 16;
-/// The read buffer of a probe.
+/// The read buffer of the search for the start of an entry.
 const PROBE_BYTES: usize = 1024;
 
 /// Appends the rest of an entry to `line`; false at the end of the file.
@@ -26,54 +23,12 @@ pub(super) fn read_entry(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::R
     Ok(length > 0)
 }
 
-/// A reader of `range` from its first whole entry on, and that entry's offset.
-fn whole_entries<F: Read + Seek>(
-    file: &mut F,
-    range: Range<u64>,
-) -> io::Result<(u64, impl BufRead)> {
+/// The offset of the first whole entry in `range`, which does not begin the file.
+fn first_entry(file: &mut (impl Read + Seek), range: Range<u64>) -> io::Result<u64> {
     let before = range.start.saturating_sub(1);
     file.seek(SeekFrom::Start(before))?;
     let mut reader = BufReader::with_capacity(PROBE_BYTES, file.take(range.end - before));
-    let skipped = match range.start {
-        0 => 0,
-        _ => reader.skip_until(b'\n')?,
-    };
-    Ok((before + skipped as u64, reader))
-}
-
-/// An entry's offset, before which the file of this `length` is older than `since`.
-///
-/// The clock may have been set back. So this samples times from front to back instead of bisecting, and stops at the
-/// first that is out of order.
-pub(super) fn since(
-    file: &mut (impl Read + Seek),
-    length: u64,
-    since: Timestamp,
-) -> io::Result<u64> {
-    let (mut range, mut line) = (0..length, Vec::new());
-    let mut latest = Timestamp::MIN;
-    while range.end - range.start > STRETCH {
-        let Range { start, end } = range;
-        let step = (end - start) / PROBES;
-        for probe in (0..PROBES).map(|number| start + number * step) {
-            line.clear();
-            let (offset, mut reader) = whole_entries(file, probe..length)?;
-            read_entry(&mut reader, &mut line)?;
-            let time = parse(&line).and_then(|entry| entry.time.parse::<Timestamp>().ok());
-            match time.filter(|time| *time >= latest && offset < end) {
-                None => return Ok(range.start),
-                Some(time) if time >= since => {
-                    range.end = probe.max(range.start);
-                    break;
-                }
-                Some(time) => {
-                    latest = time;
-                    range.start = offset;
-                }
-            }
-        }
-    }
-    Ok(range.start)
+    Ok(before + reader.skip_until(b'\n')? as u64)
 }
 
 /// Counts selected lines from the end of a log backwards.
@@ -102,17 +57,13 @@ impl<'a> Tail<'a> {
         self.lines.saturating_sub(self.wanted)
     }
 
-    /// Counts in `range`, which begins with an entry, in stretches of doubling length. Returns where it stopped.
-    pub(super) fn extend(
-        &mut self,
-        file: &mut (impl Read + Seek),
-        range: Range<u64>,
-    ) -> io::Result<u64> {
-        let (mut end, mut stretch) = (range.end, STRETCH);
-        while !self.is_complete() && end > range.start {
+    /// Counts in a file of this `length`, in stretches of doubling length. Returns where it stopped.
+    pub(super) fn extend(&mut self, file: &mut (impl Read + Seek), length: u64) -> io::Result<u64> {
+        let (mut end, mut stretch) = (length, STRETCH);
+        while !self.is_complete() && end > 0 {
             let start = match end.checked_sub(stretch) {
-                Some(start) if start > range.start => whole_entries(file, start..end)?.0,
-                _ => range.start,
+                Some(start @ 1..) => first_entry(file, start..end)?,
+                _ => 0,
             };
             file.seek(SeekFrom::Start(start))?;
             self.count(&mut BufReader::new(file.by_ref().take(end - start)))?;
@@ -143,6 +94,8 @@ mod tests {
     use std::fmt::Write as _;
     use std::io::Cursor;
 
+    use k8s_openapi::jiff::Timestamp;
+
     use super::*;
 
     const ENTRY: u64 = 100;
@@ -166,14 +119,6 @@ mod tests {
 
         fn length(&self) -> u64 {
             self.content.get_ref().len() as u64
-        }
-
-        /// The number of entries that the search skips.
-        fn skips(&mut self, second: i64) -> u64 {
-            let length = self.length();
-            let offset = since(self, length, at(second)).unwrap();
-            assert_eq!(offset % ENTRY, 0);
-            offset / ENTRY
         }
     }
 
@@ -202,34 +147,10 @@ mod tests {
             let selection = Selection::default();
             let mut tail = Tail::new(&selection, 500);
             let length = log.length();
-            let start = tail.extend(&mut log, 0..length).unwrap();
+            let start = tail.extend(&mut log, length).unwrap();
             assert_eq!(length - start, (500 + tail.excess() as u64) * ENTRY);
             log.read
         });
         assert!(costs[0] == costs[1] && costs[0] < 128 << 10, "{costs:?}");
-    }
-
-    #[test]
-    fn a_time_is_found_by_samples() {
-        let mut log = Log::of(0..50_000);
-        for second in [0_u32, 1, 3125, 20_000, 49_999, 50_000] {
-            log.read = 0;
-            let unwanted = u64::from(second) - log.skips(second.into());
-            assert!(unwanted * ENTRY <= STRETCH + ENTRY, "{second}: {unwanted}");
-            assert!(log.read < 64 << 10, "{second}: {}", log.read);
-        }
-    }
-
-    #[test]
-    fn entries_from_before_the_clock_was_set_back_are_not_skipped() {
-        assert!(Log::of((0..5000).chain(0..45_000)).skips(4000) <= 4000);
-        assert_eq!(Log::of((90_000..90_010).chain(0..9000)).skips(8000), 0);
-    }
-
-    #[test]
-    fn a_search_ends_at_damage() {
-        let mut log = Log::of(0..5000);
-        log.content.get_mut().push_str(&"\0".repeat(1 << 20));
-        assert!((4000..=4990).contains(&log.skips(4990)));
     }
 }
