@@ -99,7 +99,12 @@ fn compile_with(workspace: &Path, sources: &Path, name: &str, log: bool) -> Resu
     strip(&stripped);
     let bytes = std::fs::read(&stripped);
     let bytes = bytes.with_context(|| format!("reading {}", stripped.display()))?;
-    stack::check(&bytes)?;
+    let limit = if log {
+        stack::KERNEL_LIMIT
+    } else {
+        stack::MOST
+    };
+    stack::check(&bytes, limit)?;
     Ok(bytes)
 }
 

@@ -8,8 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result, ensure};
 use object::{Object, ObjectSection, ObjectSymbol, RelocationTarget, SymbolKind};
 
-/// What they may use of the 512 bytes there are: other compilers need a little more.
-const MOST: u32 = 480;
+/// The bytes of stack that the kernel allows.
+pub(super) const KERNEL_LIMIT: u32 = 512;
+/// What the committed object may use. The rest is for other builds of its sources, whose registers are allocated
+/// differently: those of other compilers, and the one with logging.
+pub(super) const MOST: u32 = 480;
 /// `MAX_USED_MAPS` of Linux 6.1.
 const MOST_MAPS: usize = 64;
 const STEP: u32 = 32;
@@ -41,11 +44,11 @@ struct Function {
     maps: BTreeSet<Place>,
 }
 
-/// Refuses an object whose programs need too much.
-pub(super) fn check(object: &[u8]) -> Result<()> {
+/// Refuses an object whose programs need too many maps, or more than `limit` bytes of stack.
+pub(super) fn check(object: &[u8], limit: u32) -> Result<()> {
     let functions = functions(object).context("reading the functions of the BPF programs")?;
     let mut starts = functions.keys();
-    starts.try_for_each(|start| descend(&functions, *start, &[]))?;
+    starts.try_for_each(|start| descend(&functions, *start, &[], limit))?;
     for function in functions.values() {
         let (name, used) = (&function.name, maps(&functions, function).len());
         ensure!(
@@ -68,7 +71,12 @@ fn maps(functions: &BTreeMap<Place, Function>, function: &Function) -> BTreeSet<
 }
 
 /// Follows all calls, which end where there is no stack left.
-fn descend(functions: &BTreeMap<Place, Function>, at: Place, callers: &[&Function]) -> Result<()> {
+fn descend(
+    functions: &BTreeMap<Place, Function>,
+    at: Place,
+    callers: &[&Function],
+    limit: u32,
+) -> Result<()> {
     let function = functions
         .get(&at)
         .context("a BPF program calls what is no function of its object")?;
@@ -78,13 +86,13 @@ fn descend(functions: &BTreeMap<Place, Function>, at: Place, callers: &[&Functio
         .iter()
         .map(|one| format!("{} ({})", one.name, one.stack));
     ensure!(
-        used <= MOST,
-        "BPF functions that call each other use {used} bytes of stack, and may use {MOST}: {}; hint: keep \
+        used <= limit,
+        "BPF functions that call each other use {used} bytes of stack, and may use {limit}: {}; hint: keep \
          fewer values at a time, or make two functions that are called one after the other of one",
         parts.collect::<Vec<_>>().join(" → ")
     );
     let mut calls = function.calls.iter();
-    calls.try_for_each(|call| descend(functions, *call, &chain))
+    calls.try_for_each(|call| descend(functions, *call, &chain, limit))
 }
 
 fn functions(object: &[u8]) -> Result<BTreeMap<Place, Function>> {
@@ -205,9 +213,12 @@ mod tests {
                 ((0, 2), function(64, &[])),
             ])
         };
-        assert!(descend(&all(384), (0, 0), &[]).is_ok());
+        assert!(descend(&all(384), (0, 0), &[], MOST).is_ok());
+        assert!(descend(&all(416), (0, 0), &[], KERNEL_LIMIT).is_ok());
         assert_eq!(maps(&all(384), &function(32, &[1])).len(), 4);
-        let error = descend(&all(416), (0, 0), &[]).unwrap_err().to_string();
+        let error = descend(&all(416), (0, 0), &[], MOST)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("512"), "{error}");
         assert!(
             error.contains("uses_32 (32) → uses_416 (416) → uses_64 (64)"),
