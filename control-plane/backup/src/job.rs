@@ -122,8 +122,7 @@ impl Worker {
             let is_full = matches!(&saved, Err(BackupError::Io { source, .. })
                 if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded));
             let pruned = self.run(config, move |repository| {
-                let shortfall = repository.shortfall().filter(|_| is_full);
-                repository.prune_without_new(&id, series, shortfall)
+                repository.prune_without_new(&id, series, is_full)
             });
             if let Ok((kept, pruned)) = pruned.await
                 && (!pruned.is_empty()

@@ -352,24 +352,22 @@ impl Repository {
         result
     }
 
-    /// The bytes that must be freed before the destination accepts any.
-    pub(crate) fn shortfall(&self) -> Option<u64> {
-        self.storage.shortfall().ok()
-    }
-
     /// Prunes after a backup that failed. Returns the remaining backups, and the names of the deleted ones.
     ///
-    /// A full destination has a [`Self::shortfall`]. If nothing has expired on it, the oldest backup that only the default of
-    /// `keepDaily` or `keepWeekly` keeps gives way: a default must not stop new backups.
+    /// If the destination `is_full` and nothing has expired, the oldest backup that only the default of `keepDaily` or
+    /// `keepWeekly` keeps gives way: a default must not stop new backups.
     pub(crate) fn prune_without_new(
         &self,
         cluster: &str,
         series: Series,
-        shortfall: Option<u64>,
+        is_full: bool,
     ) -> Result<(Vec<Backup>, Vec<String>), BackupError> {
         let (mut backups, mut pruned) = (self.list_series(cluster, series)?, Vec::new());
         let mut expired = self.expired(&backups);
-        if let Some(shortfall) = shortfall.filter(|_| expired.is_empty()) {
+        if is_full
+            && expired.is_empty()
+            && let Some(newest) = backups.last()
+        {
             let chosen = Retention {
                 days: self.config.keep_daily.unwrap_or(0),
                 weeks: self.config.keep_weekly.unwrap_or(0),
@@ -378,7 +376,9 @@ impl Repository {
             let optional = catalog::expired(&backups, chosen);
             let bytes: u64 = optional.iter().map(|backup| backup.bytes).sum();
             // If other files have filled the file system, retries would delete all of these and still store nothing.
-            if shortfall < bytes {
+            // The new backup is about as large as the newest one.
+            let shortfall = self.storage.shortfall(newest.bytes);
+            if shortfall.is_ok_and(|shortfall| shortfall <= bytes) {
                 expired.extend(optional.into_iter().min());
             }
         }

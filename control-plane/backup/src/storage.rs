@@ -29,8 +29,8 @@ pub(crate) trait Storage {
 
     fn delete(&self, path: &str) -> io::Result<()>;
 
-    /// The bytes that must be freed before any can be written; 0 if that is unknown.
-    fn shortfall(&self) -> io::Result<u64> {
+    /// The bytes that must be freed before `bytes` can be written; 0 if that is unknown.
+    fn shortfall(&self, _bytes: u64) -> io::Result<u64> {
         Ok(0)
     }
 }

@@ -2,6 +2,7 @@
 
 mod bucket;
 mod files;
+mod full_disk;
 mod local;
 mod schedule;
 mod series;
@@ -28,7 +29,11 @@ struct Fixture {
 impl Fixture {
     /// A store with `bytes` of incompressible data.
     fn new(bytes: usize) -> Self {
-        let (directory, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
+        Self::within(tempfile::tempdir().unwrap(), bytes)
+    }
+
+    fn within(directory: tempfile::TempDir, bytes: usize) -> Self {
+        let runtime = Runtime::new().unwrap();
         let [data_dir, root, key] = ["data", "root", "key"].map(|it| directory.path().join(it));
         fs::create_dir(&root).unwrap();
         fs::write(&key, Keys::generate()).unwrap();

@@ -87,11 +87,12 @@ impl Storage for Directory {
         fs::remove_file(self.root.join(path))
     }
 
-    fn shortfall(&self) -> io::Result<u64> {
+    fn shortfall(&self, bytes: u64) -> io::Result<u64> {
         let root = File::open(&self.root)?;
         let stats = fstatvfs(&root)?;
         let free = stats.f_bavail.saturating_mul(stats.f_frsize);
-        Ok(reserve(&root, &self.preallocated)?.saturating_sub(free))
+        let needed = reserve(&root, &self.preallocated)?.saturating_add(bytes);
+        Ok(needed.saturating_sub(free))
     }
 }
 

@@ -77,19 +77,17 @@ fn on_a_full_destination_only_backups_that_a_default_keeps_give_way() {
         let mut fixture = Fixture::new(0);
         fixture.config.keep_daily = keep_daily;
         let saved = [1, 2, 3, 4].map(|day| fixture.save(day * 86_400).unwrap());
-        let prune = |shortfall| {
+        let prune = |is_full| {
             let repository = fixture.open();
             repository
-                .prune_without_new(&saved[0].cluster, Series::default(), shortfall)
+                .prune_without_new(&saved[0].cluster, Series::default(), is_full)
                 .unwrap();
             fixture.sequences()
         };
-        assert_eq!(prune(None), [1, 2, 3, 4]);
-        let filled_by_other_files = Some(1 << 30);
-        assert_eq!(prune(filled_by_other_files), [1, 2, 3, 4]);
-        assert_eq!(prune(Some(0)), expected);
-        prune(Some(0));
-        assert!(prune(Some(0)).ends_with(&[3, 4]));
+        assert_eq!(prune(false), [1, 2, 3, 4]);
+        assert_eq!(prune(true), expected);
+        prune(true);
+        assert!(prune(true).ends_with(&[3, 4]));
     }
 }
 
