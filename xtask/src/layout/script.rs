@@ -82,6 +82,15 @@ struct Instances {
     is_called: bool,
 }
 
+/// The functions of one crate whose names start alike.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Pattern<'a> {
+    unit: &'a str,
+    prefix: &'a str,
+    /// The bytes of their code.
+    size: u64,
+}
+
 /// The script, and the bytes of code that it moves.
 pub(super) fn render(functions: &[Function<'_>], called: &Called) -> (String, u64) {
     let mut lines = vec![
@@ -89,8 +98,22 @@ pub(super) fn render(functions: &[Function<'_>], called: &Called) -> (String, u6
         "SECTIONS { .text.rare : {".to_owned(),
     ];
     // A function goes to its first match, so the second list gets the code of the start, which then faults in no other.
-    list_unused(functions, |function| called.ever(function), &mut lines);
-    let moved = list_unused(functions, |function| called.keeps(function), &mut lines);
+    let never_called = list_unused(functions, |function| called.ever(function));
+    let mut not_kept = list_unused(functions, |function| called.keeps(function));
+    let moved = not_kept.iter().map(|pattern| pattern.size).sum();
+    // LLD tries every pattern on every section of the program, so a repeated one only slows the link.
+    not_kept.retain(|pattern| never_called.binary_search(pattern).is_err());
+    for list in [never_called, not_kept] {
+        for patterns in list.chunk_by(|a, b| a.unit == b.unit) {
+            lines.push(format!("*.{}.*-cgu.*(", patterns[0].unit));
+            lines.extend(
+                patterns
+                    .iter()
+                    .map(|pattern| format!("{}*", pattern.prefix)),
+            );
+            lines.push(")".to_owned());
+        }
+    }
     lines.push("}\n.rodata.rare : {".to_owned());
     lines.extend(RARE_STATICS.map(|name| format!("*(.rodata._RNv*{}{name}*)", name.len())));
     lines.extend(RARE_TABLES.map(|unit| format!("*.{unit}.*-cgu.*(.rodata..L* .rodata._*)")));
@@ -98,12 +121,11 @@ pub(super) fn render(functions: &[Function<'_>], called: &Called) -> (String, u6
     (lines.join("\n"), moved)
 }
 
-/// Appends patterns for the functions that are not called, by crate. Returns the bytes of code that they match.
-fn list_unused(
-    functions: &[Function<'_>],
+/// The sorted patterns for the functions that are not called.
+fn list_unused<'a>(
+    functions: &'a [Function<'_>],
     is_called: impl Fn(&Function<'_>) -> bool,
-    lines: &mut Vec<String>,
-) -> u64 {
+) -> Vec<Pattern<'a>> {
     let mut units = BTreeMap::<&str, BTreeMap<&str, Instances>>::new();
     for function in functions.iter().filter(|it| !KEPT.contains(&it.unit)) {
         let names = units.entry(function.unit).or_default();
@@ -111,21 +133,14 @@ fn list_unused(
         instances.size += function.size;
         instances.is_called |= is_called(function);
     }
-    let mut moved = 0;
+    let mut patterns = Vec::new();
     for (unit, names) in units {
         let mut prefixes = Vec::new();
         unused(&Vec::from_iter(names), ".text.".len(), &mut prefixes);
-        if prefixes.is_empty() {
-            continue;
-        }
-        lines.push(format!("*.{unit}.*-cgu.*("));
-        for (prefix, size) in prefixes {
-            lines.push(format!("{prefix}*"));
-            moved += size;
-        }
-        lines.push(")".to_owned());
+        let pattern = |(prefix, size)| Pattern { unit, prefix, size };
+        patterns.extend(prefixes.into_iter().map(pattern));
     }
-    moved
+    patterns
 }
 
 /// Collects the shortest prefixes that match no called function, with the size of what they match. `names` are sorted, and are all
@@ -194,7 +209,7 @@ mod tests {
         let rules = script.lines().skip(2).take_while(|line| *line != "}");
         assert_eq!(
             rules.collect::<Vec<_>>().join(" "),
-            "*.ui.*-cgu.*( .text.* ) *.api.*-cgu.*( .text.get_* .text.p* ) *.io.*-cgu.*( .text.Cs???_* ) *.ui.*-cgu.*( .text.* )"
+            "*.ui.*-cgu.*( .text.* ) *.api.*-cgu.*( .text.get_* .text.p* ) *.io.*-cgu.*( .text.Cs???_* )"
         );
         assert_eq!(moved, 7200);
     }
