@@ -7,6 +7,7 @@
 mod error;
 mod fragment;
 mod reassembled;
+pub(crate) mod tunnel;
 
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK};
 

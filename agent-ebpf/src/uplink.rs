@@ -58,7 +58,7 @@ use crate::packet::{Packet, TO_POD};
 use crate::policy::is_isolated;
 use crate::tag::Tag;
 use crate::{
-    alias, announce, choice, cidr, deliver, firewall, ip6, link, maps, masquerade, nat, ports,
+    alias, announce, choice, cidr, deliver, firewall, ip6, link, maps, masquerade, mtu, nat, ports,
     snat, untranslated, wireguard,
 };
 
@@ -104,7 +104,10 @@ extern "C" fn forward_request(skb: *mut __sk_buff, packet: &Packet, found: &Tran
     if flow.flags & THROUGH != 0 && packet.ttl <= 1 {
         return EXPIRED;
     }
-    let exit = find_exit(ctx, flow, packet.length);
+    let mut exit = find_exit(ctx, flow, packet.length);
+    if exit >= TOO_BIG {
+        exit = mtu::tunnel::exit_for_peer(skb, found, packet.length.into(), exit);
+    }
     if exit >= TOO_BIG {
         return exit;
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use pintle_lab::{Cluster, Machine, Netns, Wait};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::probe::{self, PORT};
 use super::{HOSTS, Site, Topology};
@@ -24,6 +24,7 @@ serviceCidr: 10.96.0.0/16,fd00:96::/108
 loadBalancerRanges: [198.18.0.240/29, '2001:db8::f0/125']";
 /// The lab's router, in place of the build machine's nameservers.
 const UPSTREAMS: &str = "dns: {upstreams: ['198.18.0.254:53']}";
+const VXLAN_HEADERS: u64 = 50;
 const MODES: [&str; 2] = ["snat", "dsr"];
 
 #[derive(Clone)]
@@ -93,6 +94,21 @@ pub(super) fn check(topology: &Topology) {
             clean.unwrap();
         }
     }
+    for (node, peer) in site.nodes.iter().zip(HOSTS.iter().rev()) {
+        keeps_path_mtu(node, &format!("198.18.{}.{peer}", topology.cluster_link));
+    }
+}
+
+/// A NodePort's ICMP errors lower the path MTU to its node, and so that of the tunnel. They must not do so repeatedly.
+fn keeps_path_mtu(node: &Netns, peer: &str) {
+    let ip = |arguments: &[&str]| -> Value {
+        serde_json::from_str(&run(node.command("ip").arg("-json").args(arguments))).unwrap()
+    };
+    let route = &ip(&["route", "get", peer])[0];
+    let link = &ip(&["link", "show", route["dev"].as_str().unwrap()])[0];
+    let full = link["mtu"].as_u64().unwrap();
+    let learned = route["metrics"][0]["mtu"].as_u64().unwrap_or(full);
+    assert!(learned + VXLAN_HEADERS >= full, "{route}");
 }
 
 /// Starts the nodes. Each gets a pod of its own name, and a Service for each forwarding mode.
