@@ -328,7 +328,7 @@ lines:
     control-plane: 27141.0
     control-plane/api: 35046.0
     control-plane/apiserver: 57910.0
-    control-plane/backup: 6917.0
+    control-plane/backup: 7384.0
     control-plane/cel: 7799.0
     control-plane/client: 2882.0
     control-plane/controllers: 39688.0
@@ -377,6 +377,7 @@ lines:
     agent/cmd: "from 23000 to 25054 lines: The commands for certificates and remote status, and the checks of a first join"
     agent/volumes: "from 21835 to 24402 lines: Volumes on further disks, moves between them, and restores in place"
     control-plane: "from 25596 to 27141 lines: Issued and revoked certificates, and changes of the servers' names"
+    control-plane/backup: "from 6917 to 7384 lines: Daily and weekly backups, which give way in a full directory, and their tests"
     control-plane/explain: "from 26200 to 27864 lines: Causes from the history and from disks"
     control-plane/pki: "from 2495 to 2830 lines: Revocation of client certificates"
     control-plane/rehearsal: "new, with 4929 lines: one rehearsal for all operations"
