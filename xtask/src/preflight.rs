@@ -49,7 +49,7 @@ impl Needs {
     /// `cargo xtask test`.
     pub(crate) const TESTS: Self = Self {
         profile: "debug",
-        disk_gib: 7.0,
+        disk_gib: 8.5,
         incremental_gib: 7.5,
         runs_nodes: true,
     };
