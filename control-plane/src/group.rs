@@ -22,6 +22,8 @@ use crate::probe;
 
 /// Pause before taking part in the group is tried again.
 const PART_RETRY: Duration = Duration::from_secs(2);
+/// The store's page cache with the etcd API, whose clients read from the store. The Kubernetes API reads from its watch cache.
+const ETCD_API_CACHE_BYTES: usize = 8 << 20;
 
 /// See the module.
 pub(crate) struct Group {
@@ -47,6 +49,9 @@ impl Group {
             prioritize_thread: config.prioritize_thread,
             ..StoreConfig::default()
         };
+        if config.etcd_listen.is_some() {
+            store.cache_bytes = ETCD_API_CACHE_BYTES;
+        }
         if let Some(joins) = &config.joins {
             store.join = true;
             store.node_id = joins.member_id;
