@@ -22,7 +22,7 @@ use crate::probe;
 
 /// Pause before taking part in the group is tried again.
 const PART_RETRY: Duration = Duration::from_secs(2);
-/// The store's page cache with the etcd API, whose clients read from the store. The Kubernetes API reads from its watch cache.
+/// The store's page cache where the etcd API is served, since every read of its clients goes to the store.
 const ETCD_API_CACHE_BYTES: usize = 8 << 20;
 
 /// See the module.
