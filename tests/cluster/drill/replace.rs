@@ -42,6 +42,8 @@ fn three_machines_are_replaced_under_a_writing_postgresql() {
     assert_rows(&servers[0]);
     servers[0].kubectl("uncordon server2 server3");
 
+    // The lab's machines share the writer's directory, so it loses nothing by a move.
+    let waiver = format!("--waive=hostPath:{}", host.path().display());
     for number in 4..=6 {
         let (old, mut new) = (
             servers.pop_front().unwrap(),
@@ -52,7 +54,7 @@ fn three_machines_are_replaced_under_a_writing_postgresql() {
         new.wait("four voters", |it| vote(it, 4));
         // The volume goes to the machine that is retired next, so it moves three times.
         let next = servers[0].name();
-        run(&mut new.pintle(&["node", "retire", old.name(), "--to", next, "--yes"]));
+        run(&mut new.pintle(&["node", "retire", old.name(), "--to", next, &waiver, "--yes"]));
         run(&mut old.pintle(&["reset", "--yes"]));
         assert!(!old.path("data/volumes").exists());
         drop(old);
