@@ -255,8 +255,7 @@ impl Guest {
     fn send(&mut self, line: &str) -> Result<()> {
         writeln!(self.transcript()?, "# {line}")?;
         let input = self.running()?.qemu.0.stdin.as_mut();
-        writeln!(input.context("QEMU has no input")?, "{line}")
-            .context("the machine has reset itself")
+        writeln!(input.context("QEMU has no input")?, "{line}").context("QEMU has exited")
     }
 
     /// Passes on the output up to the next prompt, and returns whether the command succeeded.
@@ -267,7 +266,12 @@ impl Guest {
             let left = deadline.saturating_duration_since(Instant::now());
             let line = match self.running()?.lines.recv_timeout(left) {
                 Ok(line) if !left.is_zero() => line,
-                Err(RecvTimeoutError::Disconnected) => bail!("the machine has reset itself"),
+                Err(RecvTimeoutError::Disconnected) => {
+                    // QEMU exits with success when the guest resets.
+                    let status = self.running()?.qemu.0.wait()?;
+                    ensure!(status.success(), "QEMU itself failed ({status})");
+                    bail!("the machine has reset itself")
+                }
                 _ => bail!("timed out after {timeout:?}"),
             };
             if let Some(status) = line.strip_prefix(PROMPT) {

@@ -128,7 +128,15 @@ impl<'a> Trial<'a> {
         self.guest.examine();
         self.guest.stop(Outage::PowerCut)?;
         self.boot(&[])?;
-        self.recover().map(drop)
+        self.recover()?;
+        // Otherwise the next reboot would require the unsynced writes that a power cut has already lost.
+        self.check_writes().map(drop)
+    }
+
+    /// Requires the writes that must survive, and returns the number of the others that were lost.
+    fn check_writes(&mut self) -> Result<usize> {
+        let found = Wait::default().retry("the records", || self.client.read())?;
+        invariants::writes_survive(&mut self.client.records, &found)
     }
 
     /// Returns the number of unsynced writes that were lost.
@@ -173,8 +181,7 @@ impl<'a> Trial<'a> {
             }
         }
         invariants::same_member(identity, &self.recover()?)?;
-        let found = Wait::default().retry("the records", || self.client.read())?;
-        let lost = invariants::writes_survive(&mut self.client.records, &found)?;
+        let lost = self.check_writes()?;
         let (number, kept) = (round.number, self.client.records.len());
         self.timeline.note(format!(
             "round {number} passed: {kept} writes kept, {lost} unsynced ones lost"
