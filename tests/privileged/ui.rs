@@ -58,7 +58,7 @@ fn the_page_works_in_chromium() {
         .arg(kubectl.get_program())
         .args(kubectl.get_args())
         .status()
-        .expect("Node.js, which `cargo xtask test --full` installs");
+        .expect("Node.js 26 or later");
     assert!(status.success(), "the browser test failed");
     assert_ne!(admin.next_link(), link, "a used link is replaced");
 }
@@ -79,6 +79,6 @@ fn run_script(name: &str) {
     let status = Command::new("node")
         .arg(workspace().join("control-plane/ui/page-tests").join(name))
         .status()
-        .expect("Node.js, which `cargo xtask test --full` installs");
+        .expect("Node.js 26 or later");
     assert!(status.success(), "the browser test failed");
 }
