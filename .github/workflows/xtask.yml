@@ -49,8 +49,6 @@ jobs:
           chmod 1777 /tmp
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-          # The image's compiler then builds both architectures.
-          rustup target add aarch64-unknown-linux-gnu
       - uses: actions/checkout@v6
         with:
           # The upgrade tests build earlier releases from the history.

@@ -81,7 +81,12 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     let mut binaries = options.pintle;
     if binaries.is_empty() {
         let all = Arch::value_variants().iter().copied();
-        for arch in all.filter(|it| options.arch.is_none_or(|only| only == *it)) {
+        let wanted = all.filter(|it| options.arch.is_none_or(|only| only == *it));
+        // A missing cross toolchain fails before the first build, too.
+        for arch in wanted.clone() {
+            static_build::prepare(workspace, arch)?;
+        }
+        for arch in wanted {
             let binary = static_build::build(workspace, arch, "release")?;
             build::check_size(&binary)?;
             binaries.push(binary);

@@ -319,15 +319,6 @@ pub(crate) fn with_dependencies(options: &[String], wanted: &[&str]) -> Result<V
     Ok(names.map(str::to_owned).collect())
 }
 
-/// The major version of the LLVM in Debian's `rustc-web`, which Debian replaces whenever its browsers need a newer one.
-pub(crate) fn rustc_web_llvm(options: &[String]) -> Result<String> {
-    let packages = with_dependencies(options, &["rustc-web"])?;
-    let version = packages.iter().find_map(|it| it.strip_prefix("libllvm"));
-    Ok(version
-        .context("Debian's rustc-web depends on no LLVM")?
-        .to_owned())
-}
-
 /// Downloads packages and unpacks them into the new directory `root`, which appears only when it is complete.
 pub(crate) fn unpack_all(
     options: &[String],

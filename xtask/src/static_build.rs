@@ -117,6 +117,11 @@ pub(crate) fn build(workspace: &Path, arch: Arch, profile: &str) -> Result<PathB
     Ok(binary)
 }
 
+/// Installs what [`build`] needs for `arch`.
+pub(crate) fn prepare(workspace: &Path, arch: Arch) -> Result<()> {
+    cargo(workspace, arch).map(drop)
+}
+
 /// Cargo, set up to compile for `arch`.
 fn cargo(workspace: &Path, arch: Arch) -> Result<Command> {
     setup::require(&setup::BUILD_NEEDS)?;
@@ -145,9 +150,7 @@ pub(crate) fn glibc_version(workspace: &Path, arch: Arch) -> Option<String> {
         PathBuf::from("/usr/include/features.h")
     } else {
         let header = format!("usr/{}-linux-gnu/include/features.h", arch.gnu());
-        let unpacked = target_dir(workspace).join(format!("tools/cross-{}", arch.debian()));
-        let paths = [unpacked.join(&header), Path::new("/").join(&header)];
-        paths.into_iter().find(|it| it.exists())?
+        toolchain::sysroot(workspace, arch).join(header)
     };
     let text = fs::read_to_string(header).ok()?;
     let mut macros = text.lines().filter_map(|it| it.strip_prefix("#define"));

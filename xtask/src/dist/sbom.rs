@@ -175,7 +175,7 @@ fn component(id: &str, name: &str, licence: &str, version: Option<String>) -> Va
     value
 }
 
-/// The version that the compiler recorded in a binary. A cross build can use another compiler than the machine's.
+/// The version that the compiler recorded in a binary. A given binary can be from another compiler than the machine's.
 fn rustc_version(binary: &[u8]) -> Option<String> {
     let file = object::File::parse(binary).ok()?;
     let comment = String::from_utf8_lossy(file.section_by_name(".comment")?.data().ok()?);

@@ -1,98 +1,104 @@
-//! The cross toolchain: the machine's own if it has one, else Debian 12's, unpacked under target/tools.
+//! The cross toolchain: rustup's standard library for the target, and the machine's cross `gcc` or else Debian 12's.
 //!
-//! Debian's standard library fits only Debian's compiler, so that is unpacked too, and used if rustup lacks the target.
-//! Nothing is installed, and dpkg gets no foreign architecture.
+//! Debian's is unpacked under target/tools, so no package is installed and dpkg gets no foreign architecture.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::Arch;
 use crate::command::{find, output, quiet};
+use crate::preflight::root::as_user;
 use crate::{setup, target_dir};
 
 /// Makes `cargo` compile for `arch`.
 pub(super) fn configure(workspace: &Path, arch: Arch, cargo: &mut Command) -> Result<()> {
     let triple = arch.triple();
-    let gcc = format!("{}-linux-gnu-gcc", arch.gnu());
+    let gcc = gcc(arch);
     let linker = format!("CARGO_TARGET_{triple}_LINKER");
     cargo
         .env("CARGO_BUILD_TARGET", &triple)
         .env(linker.to_uppercase().replace('-', "_"), &gcc);
-    let std = output(Command::new("rustc").args(["--print=target-libdir", "--target", &triple]))?;
-    let has_std = Path::new(std.trim()).exists();
-    if has_std && find(&gcc).is_some() {
+    require_standard_library(&triple)?;
+    if find(&gcc).is_none() {
+        let wrappers = unpacked(workspace, arch).with_context(|| {
+            format!("failed to unpack Debian 12's {gcc}; hint: install it with its C library")
+        })?;
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let path = std::iter::once(wrappers).chain(std::env::split_paths(&path));
+        cargo.env("PATH", std::env::join_paths(path)?);
+    }
+    Ok(())
+}
+
+/// A standard library fits only the compiler that built it, and Debian's compiler is older than the workspace requires.
+fn require_standard_library(triple: &str) -> Result<()> {
+    let dir = output(Command::new("rustc").args(["--print=target-libdir", "--target", triple]))?;
+    let dir = Path::new(dir.trim());
+    if dir.exists() {
         return Ok(());
     }
-    let wrappers = unpacked(workspace, arch).with_context(|| {
-        format!(
-            "failed to unpack Debian 12's cross toolchain; elsewhere, install {gcc} and run `rustup target add {triple}`"
-        )
-    })?;
-    // The version of Debian's compiler changes without notice.
-    let rustc = find("rustc")
-        .filter(|_| has_std)
-        .unwrap_or_else(|| wrappers.join("rustc"));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let path = std::iter::once(wrappers.clone()).chain(std::env::split_paths(&path));
-    cargo
-        .env("PATH", std::env::join_paths(path)?)
-        .env("RUSTC", rustc)
-        // The machine's clippy is another compiler.
-        .env_remove("RUSTC_WORKSPACE_WRAPPER");
+    println!("setup: installing Rust's standard library for {triple}");
+    let mut rustup = Command::new("rustup");
+    as_user(&mut rustup);
+    let failed = || format!("failed to install Rust's standard library for {triple}");
+    quiet(rustup.args(["target", "add", triple])).with_context(failed)?;
+    ensure!(
+        dir.exists(),
+        "{}: the rustc on the PATH is not rustup's",
+        failed()
+    );
     Ok(())
+}
+
+fn gcc(arch: Arch) -> String {
+    format!("{}-linux-gnu-gcc", arch.gnu())
+}
+
+/// The directory whose `usr` has the C library that [`configure`] selects.
+pub(super) fn sysroot(workspace: &Path, arch: Arch) -> PathBuf {
+    match find(&gcc(arch)) {
+        Some(_) => PathBuf::from("/"),
+        None => root(workspace, arch),
+    }
+}
+
+/// Where Debian's cross `gcc` is unpacked.
+fn root(workspace: &Path, arch: Arch) -> PathBuf {
+    target_dir(workspace).join(format!("tools/gcc-{}", arch.debian()))
 }
 
 /// The directory of the toolchain's programs.
 fn unpacked(workspace: &Path, arch: Arch) -> Result<PathBuf> {
-    let tools = std::path::absolute(target_dir(workspace).join("tools"))?;
-    let root = tools.join(format!("cross-{}", arch.debian()));
+    let root = std::path::absolute(root(workspace, arch))?;
     if !root.exists() {
-        println!("setup: unpacking Debian's toolchain for {}", arch.debian());
-        let partial = root.with_extension("partial");
-        if partial.exists() {
-            fs::remove_dir_all(&partial)?;
-        }
-        // Not cached: the compiler and the library must come from the same package lists.
-        let debs = partial.join("debs");
-        fs::create_dir_all(&debs)?;
-        // LLVM's linker folds identical code, which GNU ld cannot.
-        let llvm = setup::rustc_web_llvm(&setup::foreign(workspace, Arch::HOST.debian())?)?;
-        for owner in [Arch::HOST, arch] {
-            let apt = setup::foreign(workspace, owner.debian())?;
-            let packages = if owner == Arch::HOST {
-                host_packages(&apt, arch, &llvm)?
-            } else {
-                vec!["libstd-rust-web-dev".to_owned()]
-            };
-            let mut download = Command::new("apt-get");
-            download.args(apt).arg("download").args(packages);
-            quiet(download.current_dir(&debs))?;
-        }
-        for deb in fs::read_dir(&debs)? {
-            setup::unpack(&deb?.path(), &partial)?;
-        }
-        fs::remove_dir_all(debs)?;
-        write_wrappers(&partial.join("wrappers"), arch, &llvm)?;
-        fs::rename(partial, &root)?;
+        println!("setup: unpacking Debian's gcc for {}", arch.debian());
+        let apt = setup::foreign(workspace, Arch::HOST.debian())?;
+        setup::unpack_all(&apt, &packages(&apt, arch)?, &root)?;
     }
-    Ok(root.join("wrappers"))
+    let wrappers = root.join("wrappers");
+    if !wrappers.exists() {
+        let partial = wrappers.with_extension("partial");
+        write_wrappers(&partial, arch)?;
+        fs::rename(partial, &wrappers)?;
+    }
+    Ok(wrappers)
 }
 
 /// The toolchain's own packages, and those of their dependencies that the machine lacks.
-fn host_packages(apt: &[String], arch: Arch, llvm: &str) -> Result<Vec<String>> {
+fn packages(apt: &[String], arch: Arch) -> Result<Vec<String>> {
     let gnu = arch.gnu().replace('_', "-");
-    let (lld, gcc) = (format!("lld-{llvm}"), format!("gcc-{gnu}-linux-gnu"));
+    let gcc = format!("gcc-{gnu}-linux-gnu");
     let libc = format!("libc6-dev-{}-cross", arch.debian());
-    let mut packages = setup::with_dependencies(apt, &["rustc-web", &lld, &gcc, &libc])?;
+    let mut packages = setup::with_dependencies(apt, &[&gcc, &libc])?;
     let format = "--showformat=${db:Status-Status} ${Package}\n";
     let known = output(Command::new("dpkg-query").args(["--show", format]))?;
     let installed = known.lines().filter_map(|it| it.strip_prefix("installed "));
     let installed: Vec<_> = installed.collect();
-    let own = ["rust", "llvm", "lld", "cross", &gnu];
+    let own = ["cross", &gnu];
     packages.retain(|name| {
         own.iter().any(|it| name.contains(it)) || !installed.contains(&name.as_str())
     });
@@ -100,14 +106,14 @@ fn host_packages(apt: &[String], arch: Arch, llvm: &str) -> Result<Vec<String>> 
 }
 
 /// Scripts that run the programs with the unpacked libraries and headers.
-fn write_wrappers(dir: &Path, arch: Arch, llvm: &str) -> Result<()> {
-    fs::create_dir(dir)?;
+fn write_wrappers(dir: &Path, arch: Arch) -> Result<()> {
+    fs::create_dir_all(dir)?;
     let gnu = |tool| format!("{}-linux-gnu-{tool}", arch.gnu());
-    let gcc = format!(r#"--sysroot="$root" -B"$root/usr/lib/llvm-{llvm}/bin" -fuse-ld=lld"#);
+    // Rust's LLD folds identical code, which GNU ld cannot. rustc does not select it for a linker that is given by name.
+    let gcc = r#"--sysroot="$root" -B"$(rustc --print=target-libdir)/../bin/gcc-ld" -fuse-ld=lld"#;
     let host = Arch::HOST.gnu();
     for (name, flags) in [
-        ("rustc".to_owned(), r#"--sysroot="$root/usr""#),
-        (gnu("gcc"), &gcc),
+        (gnu("gcc"), gcc),
         (gnu("ar"), ""),
         (gnu("nm"), ""),
         (gnu("ranlib"), ""),
